@@ -85,7 +85,7 @@ pub fn prepare(config: &Config) -> Result<(), StartError> {
 
     // Only the source imports etcd's database. The other members receive its state through Raft.
     file_system::check(&data)?;
-    let work = || import(&data, &database_path(config), config.storage.host.memory);
+    let work = || import(&data, &database_path(config), is_restored, config.storage.host.memory);
     with_liveness(config, "importing etcd's data", work).map_err(|reason| StartError::Takeover(vec![reason]))
 }
 

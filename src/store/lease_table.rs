@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use kvorum_core::error::StorageError;
 use kvorum_core::mutants::Mutant;
-use kvorum_mvcc::{Lease, LeaseChange, Store};
+use kvorum_mvcc::{Lease, LeaseChange, LeaseMark, Store};
 use parking_lot::RwLock;
 use tokio::sync::Notify;
 
@@ -35,17 +35,22 @@ pub(super) fn expiry(clock: u64, ttl: i64) -> u64 {
     clock.saturating_add(ttl_ms).saturating_add(GRACE_PERIOD_MS)
 }
 
+/// Returns whether a renewal of `lease` succeeds. Part of the log's semantics.
+pub(super) fn is_renewable(lease: &Lease) -> bool {
+    !lease.ending && lease.mark != Some(LeaseMark::Retired)
+}
+
 /// Returns whether `lease` lasts as long as if it had been renewed at `clock`.
 fn is_renewed_since(lease: &Lease, clock: u64) -> bool {
     lease.expires_at >= expiry(clock, lease.ttl)
 }
 
 /// Returns whether a leader whose lease clock is at `clock` may acknowledge a renewal of `lease` before it logs it: half
-/// of the TTL is left, and no leader has extended the lease since its last logged renewal.
+/// of the TTL is left, and the lease is not marked.
 fn may_defer_renewal(lease: &Lease, clock: u64) -> bool {
     let half_ttl_ms = lease.ttl.unsigned_abs().saturating_mul(500);
     let left_ms = lease.expires_at.saturating_sub(clock.saturating_add(GRACE_PERIOD_MS));
-    !lease.ending && !lease.is_extended && lease.ttl <= MAX_DEFERRED_TTL && left_ms >= half_ttl_ms
+    !lease.ending && lease.mark.is_none() && lease.ttl <= MAX_DEFERRED_TTL && left_ms >= half_ttl_ms
 }
 
 /// Returns whether a leader may have acknowledged a renewal that `lease` lacks, in a state whose lease clock is at
@@ -69,14 +74,14 @@ struct Entry {
     expires_at: u64,
     ttl: i64,
     ending: bool,
-    is_extended: bool,
+    mark: Option<LeaseMark>,
     owner: u64,
 }
 
 impl Entry {
     fn lease(self, id: i64) -> Lease {
-        let Self { expires_at, ttl, ending, is_extended, owner } = self;
-        Lease { id, ttl, expires_at, ending, is_extended, owner }
+        let Self { expires_at, ttl, ending, mark, owner } = self;
+        Lease { id, ttl, expires_at, ending, mark, owner }
     }
 }
 
@@ -209,7 +214,7 @@ impl LeaseTable {
     /// acknowledges it: the renewal may be deferred, or would change nothing.
     pub fn deferrable(&self, id: i64) -> Option<(Lease, u64)> {
         let inner = self.inner.read();
-        let lease = inner.live(id)?;
+        let lease = inner.get(id).filter(is_renewable)?;
         let is_deferrable = may_defer_renewal(&lease, inner.clock) || Mutant::DeferLateRenewal.is_active();
         (is_deferrable || is_renewed_since(&lease, inner.clock)).then_some((lease, inner.clock))
     }
@@ -295,8 +300,8 @@ impl Inner {
     }
 
     fn set(&mut self, lease: Lease) {
-        let Lease { id, ttl, expires_at, ending, is_extended, owner } = lease;
-        let replaced = self.leases.insert(id, Entry { expires_at, ttl, ending, is_extended, owner });
+        let Lease { id, ttl, expires_at, ending, mark, owner } = lease;
+        let replaced = self.leases.insert(id, Entry { expires_at, ttl, ending, mark, owner });
         if let Some(before) = replaced {
             self.unindex(id, before);
         }
@@ -328,7 +333,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn lease(id: i64, ttl: i64, expires_at: u64) -> Lease {
-        Lease { id, ttl, expires_at, ending: false, is_extended: false, owner: 0 }
+        Lease { id, ttl, expires_at, ending: false, mark: None, owner: 0 }
     }
 
     fn with(changes: &[LeaseChange]) -> LeaseTable {
@@ -383,7 +388,7 @@ mod tests {
     #[test]
     fn renewal_is_deferrable_only_with_half_of_the_ttl_left() {
         let granted = |ttl| lease(1, ttl, expiry(0, ttl));
-        let extended = Lease { is_extended: true, ..granted(10) };
+        let extended = Lease { mark: Some(LeaseMark::Extended), ..granted(10) };
         for (lease, clock, is_deferrable, is_to_extend) in [
             (granted(10), 0, true, false),
             (granted(10), 1, true, true),
@@ -397,6 +402,7 @@ mod tests {
             (granted(601), 1, false, false),
             (extended, 0, true, false),
             (extended, 1, false, false),
+            (Lease { mark: Some(LeaseMark::Retired), ..granted(10) }, 0, false, false),
             (Lease { ending: true, ..granted(10) }, 0, false, false),
         ] {
             let table = with(&[LeaseChange::Set(lease), LeaseChange::Clock(clock)]);
@@ -435,7 +441,7 @@ mod tests {
     fn changes() -> impl Strategy<Value = Vec<LeaseChange>> {
         let change = prop_oneof![
             4 => (0_i64..8, 0_u64..6, any::<bool>()).prop_map(|(id, expires_at, ending)| {
-                LeaseChange::Set(Lease { id, ttl: 2, expires_at, ending, is_extended: false, owner: 0 })
+                LeaseChange::Set(Lease { id, ttl: 2, expires_at, ending, mark: None, owner: 0 })
             }),
             2 => (0_i64..8).prop_map(LeaseChange::Removed),
             1 => (0_u64..9).prop_map(LeaseChange::Clock),

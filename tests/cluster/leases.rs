@@ -38,7 +38,7 @@ pub(crate) async fn grant(cluster: &TestCluster, via: NodeId, ttl: u32, key: &st
 }
 
 /// Renews a lease and returns its TTL, or zero if it does not exist.
-async fn renew(cluster: &TestCluster, via: NodeId, id: &str) -> Result<u64, String> {
+pub(crate) async fn renew(cluster: &TestCluster, via: NodeId, id: &str) -> Result<u64, String> {
     let renewed = call_etcd(cluster, via, "/v3/lease/keepalive", &json!({"ID": id})).await?;
     let renewed = &renewed["result"];
     if renewed.is_null() {
@@ -77,7 +77,7 @@ async fn keep_alive(
 }
 
 /// Returns a lease's remaining TTL in seconds, or -1 if it does not exist.
-async fn remaining_ttl(cluster: &TestCluster, via: NodeId, id: &str) -> Result<i64, String> {
+pub(crate) async fn remaining_ttl(cluster: &TestCluster, via: NodeId, id: &str) -> Result<i64, String> {
     let info = call_etcd(cluster, via, "/v3/lease/timetolive", &json!({"ID": id})).await?;
     Ok(info["TTL"].as_str().map_or(0, |ttl| ttl.parse().unwrap()))
 }

@@ -88,6 +88,8 @@ mod replace;
 #[cfg(test)]
 mod restore;
 #[cfg(test)]
+mod retired_leases;
+#[cfg(test)]
 mod rollback;
 #[cfg(test)]
 mod runbooks;

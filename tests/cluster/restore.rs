@@ -59,7 +59,7 @@ async fn key_whose_lease_has_ended_is_deleted_after_restore_to_earlier_revision(
         .ok(&["restore", "--from", file, "--to-revision", "3", "--data-dir", data.to_str().unwrap()])
         .await;
     let leases = "expired: 1 key whose lease has ended, to be deleted when the cluster starts: ended\n\
-                  leased: 1 key, to expire after a full TTL unless renewed\n";
+                  leased: 1 key, to expire after a full TTL; their leases cannot be renewed\n";
     assert!(output.contains(leases), "{output}");
     cluster.node(1).start().await;
     eventually("the key is deleted", async || {

@@ -98,7 +98,8 @@ for value in 2 3 4; do ctl 0 put key "$value"; done
 ctl 0 compact 3
 ctl 0 snapshot save "$EARLY"
 EARLY_STATE=$(state 0)
-ctl 0 put leased v --lease "$(ctl 0 lease grant 900 | cut -d ' ' -f 2)"
+LEASE=$(ctl 0 lease grant 900 | cut -d ' ' -f 2)
+ctl 0 put leased v --lease "$LEASE"
 ctl 0 put key late
 ctl 0 snapshot save "$LATE"
 LATE_STATE=$(state 0) HISTORICAL_STATE=$(state 0 --rev 3)
@@ -116,6 +117,7 @@ expect_state "$LATE_STATE" 0
 stop_all
 start 0
 expect_state "$LATE_STATE" 0
+ctl 0 lease keep-alive --once "$LEASE"
 stop_all
 
 say '-- one member, restored without options, is killed at each import step and then adds a member'
@@ -133,6 +135,7 @@ for step in TAKEOVER IDENTITY state/gen-000001 state/CURRENT log/CURRENT; do
 done
 start 0 "${STALE[@]}"
 expect_state "$LATE_STATE" 0
+[[ $(ctl 0 lease keep-alive --once "$LEASE" 2>&1) == *'lease not found'* ]] || fail 'a restored lease was renewed'
 ctl 0 member add n1 --peer-urls "$(peer 1)"
 start 1 --initial-cluster "n0=$(peer 0),n1=$(peer 1)" --initial-cluster-state existing
 expect_state "$LATE_STATE" 1

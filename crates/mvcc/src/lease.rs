@@ -24,7 +24,7 @@ impl Lease {
     /// Returns a stand-in for the lease `id`, which has expired or was revoked, for restored keys that are
     /// still attached to it. It cannot be renewed, and the leader deletes its keys at once.
     pub fn ended(id: i64) -> Self {
-        Self { id, ttl: 1, expires_at: 0, ending: true, is_extended: false, owner: 0 }
+        Self { id, ttl: 1, expires_at: 0, ending: true, mark: None, owner: 0 }
     }
 }
 

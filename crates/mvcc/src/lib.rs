@@ -283,10 +283,19 @@ pub struct Lease {
     /// Whether it has expired or been revoked and still has keys to delete. It can no longer be renewed or
     /// have keys attached.
     pub ending: bool,
-    /// Whether a new leader has extended it since its last logged renewal. It is `false` while it is `ending`.
-    pub is_extended: bool,
+    /// Why no leader may extend it or defer its renewals. It is `None` while the lease is `ending`.
+    pub mark: Option<LeaseMark>,
     /// A hash of the user against whose share of the lease limit it counts; zero for none.
     pub owner: u64,
+}
+
+/// The mark of a live [`Lease`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LeaseMark {
+    /// A new leader has extended the lease since its last logged renewal.
+    Extended,
+    /// A restore or a recovery may have lost some of the lease's keys, so it runs out its TTL and cannot be renewed.
+    Retired,
 }
 
 /// A change to a lease or to the lease clock.

@@ -9,7 +9,7 @@ use twox_hash::XxHash3_64;
 
 use crate::alarm::Alarms;
 use crate::engine::{ColumnFamilySpec, Scan, Workload};
-use crate::{Author, Change, Event, Lease, ReadError, Record};
+use crate::{Author, Change, Event, Lease, LeaseMark, ReadError, Record};
 
 /// The format version of the state directory.
 pub const FORMAT_VERSION: u32 = 1;
@@ -503,6 +503,7 @@ const LEASE_VERSION: u8 = 1;
 const LEASE_LIVE: u8 = 0;
 const LEASE_ENDING: u8 = 1;
 const LEASE_EXTENDED: u8 = 2;
+const LEASE_RETIRED: u8 = 3;
 
 impl Lease {
     /// Encodes the lease without its id, which is the key.
@@ -511,12 +512,11 @@ impl Lease {
         out.put_u8(LEASE_VERSION);
         out.put_i64_le(self.ttl);
         out.put_u64_le(self.expires_at);
-        out.put_u8(if self.ending {
-            LEASE_ENDING
-        } else if self.is_extended {
-            LEASE_EXTENDED
-        } else {
-            LEASE_LIVE
+        out.put_u8(match (self.ending, self.mark) {
+            (true, _) => LEASE_ENDING,
+            (false, None) => LEASE_LIVE,
+            (false, Some(LeaseMark::Extended)) => LEASE_EXTENDED,
+            (false, Some(LeaseMark::Retired)) => LEASE_RETIRED,
         });
         if self.owner != 0 {
             out.put_u64_le(self.owner);
@@ -535,15 +535,16 @@ impl Lease {
         }
         let ttl = i64::from_le_bytes(fields.array("time to live")?);
         let expires_at = u64::from_le_bytes(fields.array("expiry time")?);
-        let (ending, is_extended) = match fields.array("lease state")? {
-            [LEASE_LIVE] => (false, false),
-            [LEASE_ENDING] => (true, false),
-            [LEASE_EXTENDED] => (false, true),
+        let (ending, mark) = match fields.array("lease state")? {
+            [LEASE_LIVE] => (false, None),
+            [LEASE_ENDING] => (true, None),
+            [LEASE_EXTENDED] => (false, Some(LeaseMark::Extended)),
+            [LEASE_RETIRED] => (false, Some(LeaseMark::Retired)),
             [tag] => return Err(DecodeError::UnknownTag { field: "lease state", tag }),
         };
         let owner = if fields.0.is_empty() { 0 } else { u64::from_le_bytes(fields.array("owner")?) };
         fields.finish()?;
-        Ok(Self { id, ttl, expires_at, ending, is_extended, owner })
+        Ok(Self { id, ttl, expires_at, ending, mark, owner })
     }
 }
 
@@ -771,11 +772,12 @@ mod tests {
 
         #[test]
         fn leases_round_trip_and_sort_by_id(
-            a in any::<(i64, i64, u64, bool, bool)>(),
+            a in any::<(i64, i64, u64, bool)>(),
+            mark in proptest::sample::select(&[None, Some(LeaseMark::Extended), Some(LeaseMark::Retired)][..]),
             b in any::<i64>(),
         ) {
-            let (id, ttl, expires_at, ending, is_extended) = a;
-            let lease = Lease { id, ttl, expires_at, ending, is_extended: is_extended && !ending, owner: 0 };
+            let (id, ttl, expires_at, ending) = a;
+            let lease = Lease { id, ttl, expires_at, ending, mark: mark.filter(|_| !ending), owner: 0 };
             prop_assert_eq!(Lease::decode(&lease_key(id), &lease.encode()), Ok(lease));
             prop_assert_eq!(lease_key(id).cmp(&lease_key(b)), id.cmp(&b));
         }

@@ -580,7 +580,7 @@ fn checkpoint_from_older_release_opens() {
     // Opening it for writing creates the missing column families.
     let store = Store::open(&copy, &small()).unwrap();
     let mut session = store.begin();
-    session.set_lease(Lease { id: 1, ttl: 2, expires_at: 3, ending: false, is_extended: false, owner: 0 });
+    session.set_lease(Lease { id: 1, ttl: 2, expires_at: 3, ending: false, mark: None, owner: 0 });
     session.commit().unwrap();
     assert!(store.begin().lease(1).unwrap().is_some());
 }

@@ -145,7 +145,7 @@ fn export_leases(ids: &[i64], ended: &[i64]) -> (Vec<(i64, i64, i64)>, Vec<i64>)
             ttl: 60,
             expires_at: 15_000,
             ending: ended.contains(&id),
-            is_extended: false,
+            mark: None,
             owner: 0,
         });
         session.put(id.to_string().into(), Bytes::new(), id).unwrap();

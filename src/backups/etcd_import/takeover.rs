@@ -22,6 +22,7 @@ use crate::store::data_dir::{DataDir, create_dir, force_new_cluster_at_start, sy
 use crate::store::recovery::force_new_cluster::{
     clear, complete_state, initial_store_dir, set_former_archive,
 };
+use crate::store::recovery::leases::retire_leases;
 
 /// The versions of etcd whose files are understood.
 const VERSIONS: [&str; 4] = ["3.4.", "3.5.", "3.6.", "3.7."];
@@ -134,13 +135,15 @@ fn show_key(key: &[u8]) -> String {
 }
 
 /// Imports `database` into the empty state of `data`, on a node with `memory` bytes. The directory must then be opened again.
+/// A database that `is_restored` from a snapshot lacks the later locks, so its leases are retired.
 ///
 /// # Errors
 /// A message with the cause and what to do. The partial state is deleted.
-pub(crate) fn import(data: &DataDir, database: &Path, memory: u64) -> Result<(), String> {
+pub(crate) fn import(data: &DataDir, database: &Path, is_restored: bool, memory: u64) -> Result<(), String> {
     tracing::info!(database = %database.display(), "importing etcd's database");
     let buffer_bytes = (ENGINE_OPTIONS.write_buffer_bytes as u64).min(memory / MEMORY_DIVISOR) as usize;
-    if let Err(error) = build_state(data, database, &EngineOptions::new(buffer_bytes, buffer_bytes)) {
+    let options = EngineOptions::new(buffer_bytes, buffer_bytes);
+    if let Err(error) = build_state(data, database, is_restored, &options) {
         // etcd may need the space.
         let _ = clear(&data.state());
         return Err(error.to_string());
@@ -148,11 +151,19 @@ pub(crate) fn import(data: &DataDir, database: &Path, memory: u64) -> Result<(),
     force_new_cluster_at_start(data.root(), data.node_id()).map_err(|error| error.to_string())
 }
 
-fn build_state(data: &DataDir, database: &Path, options: &EngineOptions) -> Result<(), Box<dyn Error>> {
+fn build_state(
+    data: &DataDir,
+    database: &Path,
+    is_restored: bool,
+    options: &EngineOptions,
+) -> Result<(), Box<dyn Error>> {
     let store_dir = initial_store_dir(&data.state());
     create_dir(&store_dir)?;
     let summary = build(database, &store_dir, None, ChecksumPolicy::Optional, true, options)?;
     let store = Store::open(&store_dir, options)?;
+    if is_restored {
+        retire_leases(&store)?;
+    }
     set_former_archive(&store, "", None)?;
     store.close()?;
     complete_state(&data.state())?;

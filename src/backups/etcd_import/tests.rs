@@ -260,8 +260,7 @@ fn imported_state_supports_writes_compaction_and_reopen() {
     assert_eq!(summary.warnings(), Vec::<String>::new());
     assert_eq!((store.revision(), store.compacted_revision(), store.feature_level()), (4, 4, 1));
     // The full TTL, plus half a second of slack for the lease clock.
-    let lease =
-        |id, expires_at| Lease { id, ttl: 60 * id, expires_at, ending: false, is_extended: false, owner: 0 };
+    let lease = |id, expires_at| Lease { id, ttl: 60 * id, expires_at, ending: false, mark: None, owner: 0 };
     assert_eq!(store.leases(0, 10).unwrap(), [lease(1, 60_500), lease(2, 120_500)]);
     assert_eq!(store.lease_clock().unwrap(), 0);
 

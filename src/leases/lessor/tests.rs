@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use kvorum_mvcc::{Lease, LeaseChange};
+use kvorum_mvcc::{Lease, LeaseChange, LeaseMark};
 use parking_lot::Mutex;
 
 use super::*;
@@ -42,7 +42,7 @@ impl FakeNode {
         node.log_term.store(term, Ordering::SeqCst);
         node.has_quorum.store(true, Ordering::SeqCst);
         let lease = |(id, expires_at)| {
-            LeaseChange::Set(Lease { id, ttl: 2, expires_at, ending: false, is_extended: false, owner: 0 })
+            LeaseChange::Set(Lease { id, ttl: 2, expires_at, ending: false, mark: None, owner: 0 })
         };
         node.leases.apply(&leases.into_iter().map(lease).collect::<Vec<_>>());
         Arc::new(node)
@@ -53,7 +53,7 @@ impl FakeNode {
         if term != self.log_term.load(Ordering::SeqCst) {
             return;
         }
-        self.renew(renewed, false);
+        self.renew(renewed, None);
         let mut changes = vec![LeaseChange::Clock(clock.max(self.leases.clock()))];
         let is_due =
             |id: &&i64| self.leases.get(**id).is_some_and(|lease| lease.ending || lease.expires_at <= clock);
@@ -61,9 +61,9 @@ impl FakeNode {
         self.leases.apply(&changes);
     }
 
-    fn renew(&self, ids: &[i64], is_extended: bool) {
+    fn renew(&self, ids: &[i64], mark: Option<LeaseMark>) {
         for lease in ids.iter().filter_map(|id| self.leases.get(*id)) {
-            let renewed = Lease { is_extended, ..granted(lease.id, lease.ttl, self.leases.clock()) };
+            let renewed = Lease { mark, ..granted(lease.id, lease.ttl, self.leases.clock()) };
             self.leases.apply(&[LeaseChange::Set(renewed)]);
         }
     }
@@ -121,7 +121,7 @@ impl Leader for Arc<FakeNode> {
     }
 
     async fn extend(&self, ids: Vec<i64>) -> Result<(), ForwardError> {
-        self.propose(|| self.renew(&ids, true))
+        self.propose(|| self.renew(&ids, Some(LeaseMark::Extended)))
     }
 
     fn count_expired(&self, count: usize) {
@@ -192,7 +192,7 @@ fn lease_expires_after_its_ttl_and_not_before() {
             ttl: 1,
             expires_at,
             ending: false,
-            is_extended: false,
+            mark: None,
             owner: 0,
         })]);
         until(|| node.has_no_leases()).await;
@@ -306,7 +306,10 @@ fn new_leader_extends_leases_before_it_advances_the_clock() {
         let lessor = start(&node, ServerState::Leader, 1);
         until(|| node.leases.clock() > 9_000).await;
         for id in ids {
-            assert_eq!(node.leases.get(id), Some(Lease { is_extended: true, ..granted(id, 600, 9_000) }));
+            assert_eq!(
+                node.leases.get(id),
+                Some(Lease { mark: Some(LeaseMark::Extended), ..granted(id, 600, 9_000) })
+            );
         }
         lessor.task.abort();
     });
@@ -318,7 +321,7 @@ fn revoked_lease_is_included_in_ticks_until_removed() {
         let node = FakeNode::new(1, [(1, 60_000)]);
         let lessor = start(&node, ServerState::Leader, 1);
         tokio::time::sleep(Duration::from_millis(50)).await;
-        let ending = Lease { id: 2, ttl: 2, expires_at: 90_000, ending: true, is_extended: false, owner: 0 };
+        let ending = Lease { id: 2, ttl: 2, expires_at: 90_000, ending: true, mark: None, owner: 0 };
         node.leases.apply(&[LeaseChange::Set(ending)]);
         until(|| node.leases.get(2).is_none()).await;
         assert_eq!(node.leases.len(), 1);

@@ -5,10 +5,10 @@ use kvorum_core::auth::{AuthStore, Principal, Request};
 use kvorum_core::command::{AlarmKind, OutcomeResult, Rejection};
 use kvorum_core::error::StorageError;
 use kvorum_core::mutants::Mutant;
-use kvorum_mvcc::{DeleteLimit, Lease, WriteSession};
+use kvorum_mvcc::{DeleteLimit, Lease, LeaseMark, WriteSession};
 use twox_hash::XxHash3_64;
 
-use crate::store::lease_table::{expiry, may_lack_renewal};
+use crate::store::lease_table::{expiry, is_renewable, may_lack_renewal};
 
 // These limits are part of the log's semantics; see `tests/agreement.rs`.
 
@@ -51,7 +51,7 @@ pub(super) fn grant(
 /// Returns a new lease with a TTL of `ttl` seconds, granted at lease clock `clock`.
 pub fn granted(id: i64, ttl: i64, clock: u64) -> Lease {
     let ttl = ttl.max(MIN_LEASE_TTL);
-    Lease { id, ttl, expires_at: expiry(clock, ttl), ending: false, is_extended: false, owner: 0 }
+    Lease { id, ttl, expires_at: expiry(clock, ttl), ending: false, mark: None, owner: 0 }
 }
 
 pub(super) fn revoke(
@@ -132,7 +132,7 @@ impl Revoker {
             return Ok(Revocation::Complete);
         }
         if !lease.ending {
-            session.set_lease(Lease { ending: true, is_extended: false, ..lease });
+            session.set_lease(Lease { ending: true, mark: None, ..lease });
         }
         Ok(Revocation::Partial)
     }
@@ -159,11 +159,11 @@ pub(super) fn renew(
     Ok(OutcomeResult::LeasesRenewed { ttls })
 }
 
-/// Renews the lease `id` at the lease clock `clock`. Returns its TTL in seconds, or zero if it has ended.
+/// Renews the lease `id` at the lease clock `clock`. Returns its TTL in seconds, or zero if it has ended or is retired.
 fn restart_ttl(session: &mut WriteSession<'_>, id: i64, clock: u64) -> Result<i64, StorageError> {
-    let Some(lease) = session.lease(id)?.filter(|lease| !lease.ending) else { return Ok(0) };
+    let Some(lease) = session.lease(id)?.filter(is_renewable) else { return Ok(0) };
     let expires_at = expiry(clock, lease.ttl).max(lease.expires_at);
-    let renewed = Lease { expires_at, is_extended: false, ..lease };
+    let renewed = Lease { expires_at, mark: None, ..lease };
     if renewed != lease {
         session.set_lease(renewed);
     }
@@ -177,7 +177,8 @@ pub(super) fn extend(session: &mut WriteSession<'_>, ids: &[i64]) -> Result<(), 
         if let Some(lease) = session.lease(*id)?
             && may_lack_renewal(&lease, clock)
         {
-            session.set_lease(Lease { expires_at: expiry(clock, lease.ttl), is_extended: true, ..lease });
+            let expires_at = expiry(clock, lease.ttl);
+            session.set_lease(Lease { expires_at, mark: Some(LeaseMark::Extended), ..lease });
         }
     }
     Ok(())

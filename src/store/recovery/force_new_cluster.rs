@@ -25,10 +25,11 @@ use bytes::Bytes;
 use kvorum_core::NodeId;
 use kvorum_core::codec::{read_versioned, versioned};
 use kvorum_core::error::StorageError;
-use kvorum_mvcc::{EngineOptions, Lease, OLDEST_REVISION, RangeQuery, ReadError, ScanBudget, Store};
+use kvorum_mvcc::{EngineOptions, OLDEST_REVISION, RangeQuery, ReadError, ScanBudget, Store};
 use openraft::vote::RaftLeaderId as _;
 use serde::{Deserialize, Serialize};
 
+use super::leases::restart_leases;
 use crate::store::applied_state::Applied;
 use crate::store::apply;
 use crate::store::data_dir::{DataDir, DataDirError, sync_dir};
@@ -45,7 +46,7 @@ const ROOT_CLUSTER_KEY: &str = "root";
 const REPLACED_KEY: &str = "replaced";
 const FORMER_VERSION: u8 = 1;
 /// Number of leases, or of their keys, read at a time.
-const LEASES_PER_BATCH: usize = 4_096;
+pub(super) const LEASES_PER_BATCH: usize = 4_096;
 
 /// A cluster that a recovery has replaced.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -240,24 +241,14 @@ pub fn complete_state(state: &Path) -> Result<(), StorageError> {
 /// [`StorageError`] if storage fails.
 pub fn bump_revision(store: &Store, committed: i64, revision: i64) -> Result<i64, StorageError> {
     store.bump_with_gap(committed, revision)?;
-    let clock = store.lease_clock()?;
-    let mut after = i64::MIN;
-    loop {
-        let leases = store.leases(after, LEASES_PER_BATCH)?;
-        let Some(last) = leases.last() else { return Ok(revision) };
-        after = last.id;
-        let mut session = store.begin();
-        for lease in leases.iter().filter(|lease| !lease.ending) {
-            session.set_lease(Lease { owner: lease.owner, ..apply::granted(lease.id, lease.ttl, clock) });
-        }
-        session.commit()?;
-    }
+    restart_leases(store)?;
+    Ok(revision)
 }
 
 /// What becomes of the leased keys of a restored state.
 #[derive(Debug, Default)]
 pub struct LeasedKeys {
-    /// Number of keys whose lease is live. They expire unless a client renews it.
+    /// Number of keys whose lease is live. They expire with it.
     pub live: u64,
     /// Number of keys whose lease has ended. The new cluster deletes them when it starts.
     pub expired: u64,

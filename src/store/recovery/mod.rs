@@ -5,6 +5,7 @@ pub mod corruption_reports;
 pub mod force_new_cluster;
 pub(crate) mod health;
 pub mod inspect;
+pub mod leases;
 pub mod marker;
 #[cfg(not(feature = "simulation"))]
 pub(super) mod merge_logs;

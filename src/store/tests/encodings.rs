@@ -14,6 +14,7 @@ use crate::store::data_dir::{ClusterId, FORMAT, Fence, LogPosition, force_new_cl
 use crate::store::log::codec::{encode_meta, put_stored_entry};
 use crate::store::log::sync_watermark::{SyncWatermark, write_first_wal};
 use crate::store::recovery::force_new_cluster::{ReplacedCluster, set_former_archive};
+use crate::store::recovery::leases::retire_leases;
 use crate::store::recovery::marker::{RepairMarker, Stage};
 
 /// The term of all sample entries.
@@ -200,6 +201,29 @@ async fn logins_keep_their_encoding() {
     assert_encoding("login-command", 2, logins.iter().map(Proposal::as_bytes));
     assert_encoding("token", 1, tokens.into_iter().flat_map(<[Bytes; 2]>::from));
     assert_encoding("auth-store", 2, [node.store.auth_store().encode().unwrap()]);
+}
+
+/// Applies `writes` to a new node.
+async fn node_after(writes: impl IntoIterator<Item = Write>) -> Node {
+    let proposals = writes.into_iter().map(|write| Payload::Normal(Command::new(write).encode()));
+    let payloads = [Payload::Membership(membership(0))].into_iter().chain(proposals);
+    let node = Node::new();
+    apply(&node.store, (0..).zip(payloads).map(|(index, payload)| Entry { log_id: log_id(index), payload }))
+        .await;
+    node
+}
+
+#[tokio::test]
+async fn retired_lease_keeps_its_encoding_and_needs_the_second_level() {
+    let node = node_after([]).await;
+    retire_leases(&node.store.mvcc()).unwrap();
+    assert_eq!(node.store.mvcc().feature_level(), 1);
+
+    let node = node_after([Write::LeaseGrant { id: 21, ttl: 60 }]).await;
+    retire_leases(&node.store.mvcc()).unwrap();
+    assert_eq!(node.store.mvcc().feature_level(), 2);
+    let leases = node.dump().remove("leases").unwrap();
+    assert_encoding("retired-lease", 2, leases.into_iter().flat_map(<[Vec<u8>; 2]>::from));
 }
 
 #[test]

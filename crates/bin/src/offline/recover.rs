@@ -25,6 +25,7 @@ use kvorum::store::recovery::force_new_cluster::{
     ReplacedCluster, bump_revision, remove_log, set_former_archive,
 };
 use kvorum::store::recovery::inspect::{DataDirReport, Readability, committed_revision, finish_log};
+use kvorum::store::recovery::leases::retire_leases;
 use kvorum::store::recovery::marker::{RepairMarker, Stage};
 use kvorum::store::recovery::salvage::{SalvageSource, StagedState, beyond_log};
 use kvorum::store::recovery::verify_state::verify_state_offline;
@@ -141,7 +142,8 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
         return Err(objection);
     }
 
-    let mut report = execute(plan, args.fence, Report { lines, json })?;
+    let may_lose_writes = findings.risk.is_some() || findings.archive_ahead == Some(true);
+    let mut report = execute(plan, args.fence, may_lose_writes, Report { lines, json })?;
     if args.force && !args.fence {
         report.lines.push(DRILL_ADVICE.to_owned());
     }
@@ -174,8 +176,7 @@ impl<'a> Findings<'a> {
         let RecoveryPlan { all, chosen, .. } = *plan;
         let end = plan.end();
 
-        let directories: Vec<_> = all.iter().map(|node| (&*node.data, &node.report)).collect();
-        let risk = assess_risk((&*chosen.data, &chosen.report), end, &directories)?;
+        let risk = plan.risk()?;
         let healthy = all.iter().filter(|node| node.is_healthy()).map(|node| node.data.node_id());
         let has_quorum = chosen.report.has_quorum(&healthy.collect());
         let interrupted = all.iter().find(|node| node.data.is_recovery_incomplete());
@@ -251,6 +252,7 @@ impl<'a> Findings<'a> {
 fn execute(
     plan: RecoveryPlan<'_>,
     fence: bool,
+    may_lose_writes: bool,
     Report { mut lines, mut json }: Report,
 ) -> Result<Report, Failure> {
     let RecoveryPlan { chosen, source, beyond, .. } = plan;
@@ -262,7 +264,7 @@ fn execute(
         Failure::from(error).hint(unchanged)
     })?;
     let Recovered { revision, bumped, auth_enabled, verified } =
-        chosen.recover(staged, &beyond, fence).map_err(|failure| {
+        chosen.recover(staged, &beyond, fence, may_lose_writes).map_err(|failure| {
             failure
                 .hint("the node will not start until recovery completes: fix the cause and rerun the command")
         })?;
@@ -283,6 +285,9 @@ fn execute(
     lines.extend(warnings.iter().map(|warning| format!("note: {warning}")));
 
     // Tell the operator what to do next.
+    if may_lose_writes {
+        lines.push("existing leases run out their TTL, and cannot be renewed".to_owned());
+    }
     lines.push("clients that held locks must restart".to_owned());
     if auth_enabled {
         lines.push(
@@ -361,9 +366,11 @@ fn apply_force(dir: &Path, id: NodeId, is_rearmed: bool) -> Result<(), Failure> 
 
     // Recover as `kvorum recover` does, with this directory as the only survivor.
     let node = SurvivingNode { data: Arc::new(data), cluster_state, report };
-    let RecoveryPlan { source, beyond, .. } = RecoveryPlan::best(std::slice::from_ref(&node))?;
+    let plan = RecoveryPlan::best(std::slice::from_ref(&node))?;
+    let may_lose_writes = plan.risk()?.is_some();
+    let RecoveryPlan { source, beyond, .. } = plan;
     let staged = node.stage(source, &beyond)?;
-    let Recovered { revision, bumped, .. } = node.recover(staged, &beyond, false)?;
+    let Recovered { revision, bumped, .. } = node.recover(staged, &beyond, false, may_lose_writes)?;
 
     tracing::warn!(
         code = "new_cluster_forced",
@@ -476,6 +483,12 @@ impl<'a> RecoveryPlan<'a> {
         let chosen =
             all.iter().find(|node| node.data.root() == root).expect("the chosen node is in the list");
         Ok(Self { all, chosen, source, beyond })
+    }
+
+    /// Returns why the recovered node may lack acknowledged writes, if it may.
+    fn risk(&self) -> Result<Option<Risk>, StorageError> {
+        let directories: Vec<_> = self.all.iter().map(|node| (&*node.data, &node.report)).collect();
+        assess_risk((&*self.chosen.data, &self.chosen.report), self.end(), &directories)
     }
 
     /// Returns the last entry that the recovered node will have applied.
@@ -707,11 +720,13 @@ impl SurvivingNode {
     }
 
     /// Makes this node the only member of a new cluster. It is safe to interrupt at any point and rerun.
+    /// If it `may_lose_writes`, it retires the leases.
     fn recover(
         &self,
         staged: Option<StagedState>,
         beyond: &[Entry],
         fence: bool,
+        may_lose_writes: bool,
     ) -> Result<Recovered, Failure> {
         let data = &self.data;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -741,6 +756,10 @@ impl SurvivingNode {
         let revision = store.mvcc().revision();
         let verified =
             if staged.is_some() { Some(verify_state_offline(&store.mvcc(), &data.state())?) } else { None };
+
+        if may_lose_writes {
+            retire_leases(&store.mvcc())?;
+        }
 
         // Skip the revisions that clients may have seen on the lost nodes, and record which cluster is replaced.
         let bumped = bump_revision(&store.mvcc(), committed.min(revision), unseen_revision(revision))?;

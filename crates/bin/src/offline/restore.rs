@@ -7,6 +7,7 @@ use kvorum::store::apply::load_auth_store;
 use kvorum::store::recovery::force_new_cluster::{
     LeasedKeys, bump_revision, complete_state, count_keys, initial_store_dir, leased_keys, set_former_archive,
 };
+use kvorum::store::recovery::leases::retire_leases;
 use kvorum::store::replay::Replayed;
 use kvorum_backup_format::Header;
 use kvorum_cli::time_spec::format_time;
@@ -147,10 +148,12 @@ impl Restored {
         let keys = count_keys(&store, &ScanBudget::unlimited())?;
         let leased = leased_keys(&store)?;
 
-        // Clients may have seen later revisions in the old cluster, which the new one must not reuse.
+        // Clients may have seen later revisions in the old cluster, which the new one must not reuse, and may hold locks
+        // that it lacks.
         let bumped = if args.source.keep_revisions {
             revision
         } else {
+            retire_leases(&store)?;
             bump_revision(&store, 0, unseen_revision(origin.newest()))?
         };
         let auth_enabled = load_auth_store(&store)?.is_enabled();
@@ -206,7 +209,7 @@ impl Restored {
         let at = time_ms.map(|time_ms| format!(" at {}", format_time(time_ms))).unwrap_or_default();
         lines.push(format!("restored: revision {revision}{at}, {}", pluralize(*keys, "key")));
         lines.push(self.loss_summary());
-        lines.extend(self.lease_summary());
+        lines.extend(self.lease_summary(args.source.keep_revisions));
         lines.extend(warnings.iter().map(|warning| format!("note: {warning}")));
         lines.extend(
             alarms.iter().map(|alarm| format!("note: the alarm {alarm} is active, as it was in the source")),
@@ -262,7 +265,7 @@ impl Restored {
     }
 
     /// Describes what becomes of the leased keys.
-    fn lease_summary(&self) -> Vec<String> {
+    fn lease_summary(&self, are_renewable: bool) -> Vec<String> {
         let LeasedKeys { live, expired, first_expired } = &self.leased;
         let mut lines = Vec::new();
         if *expired > 0 {
@@ -275,10 +278,8 @@ impl Restored {
             ));
         }
         if *live > 0 {
-            lines.push(format!(
-                "leased: {}, to expire after a full TTL unless renewed",
-                pluralize(*live, "key")
-            ));
+            let renewals = if are_renewable { " unless renewed" } else { "; their leases cannot be renewed" };
+            lines.push(format!("leased: {}, to expire after a full TTL{renewals}", pluralize(*live, "key")));
         }
         lines
     }

@@ -61,14 +61,7 @@ fn write_backup(dir: &Path) -> std::path::PathBuf {
         let mut session = store.begin();
         let key = if number % 2 == 0 { "a" } else { "b" };
         session.put(key.into(), number.to_string().into(), 0).unwrap();
-        session.set_lease(Lease {
-            id: 7,
-            ttl: 60,
-            expires_at: 1,
-            ending: true,
-            is_extended: false,
-            owner: 0,
-        });
+        session.set_lease(Lease { id: 7, ttl: 60, expires_at: 1, ending: true, mark: None, owner: 0 });
         session.commit().unwrap();
     }
     store.checkpoint(&copy).unwrap();

@@ -44,6 +44,8 @@ pub const MAX_BUMPED_REVISION: i64 = 1 << 52;
 pub const FIRST_FEATURE_LEVEL: u8 = 1;
 /// The feature level from which logins are replicated state, and can be withdrawn selectively.
 pub const STORED_LOGINS_LEVEL: u8 = 2;
+/// The feature level from which a restore or a recovery can retire leases.
+pub const RETIRED_LEASES_LEVEL: u8 = 2;
 
 /// Precedes a command's space limit, in the place of the write's tag.
 const SPACE_LIMIT_TAG: u8 = 0x80;

@@ -128,14 +128,7 @@ fn dump_does_not_see_later_writes() {
     let dump = store.dump().unwrap();
     let latest = put(&store, "a", "two");
     let mut session = store.begin();
-    session.set_lease(Lease {
-        id: 1,
-        ttl: 9,
-        expires_at: 9_000,
-        ending: false,
-        is_extended: false,
-        owner: 0,
-    });
+    session.set_lease(Lease { id: 1, ttl: 9, expires_at: 9_000, ending: false, mark: None, owner: 0 });
     session.compact(latest).unwrap();
     session.commit().unwrap();
     let reclaimed = store.wait_reclaimed(std::time::Instant::now() + std::time::Duration::from_secs(30));
@@ -150,8 +143,7 @@ fn dump_does_not_see_later_writes() {
 #[test]
 fn dump_visits_leases_in_id_order() {
     let (_dir, store) = fresh();
-    let lease =
-        |id, expires_at| Lease { id, ttl: 60, expires_at, ending: false, is_extended: false, owner: 0 };
+    let lease = |id, expires_at| Lease { id, ttl: 60, expires_at, ending: false, mark: None, owner: 0 };
     let mut session = store.begin();
     session.set_lease(lease(5, 70_000));
     session.set_lease(lease(-5, 9_000));

@@ -13,14 +13,7 @@ const REVOKED_LEASE: i64 = 2;
 fn grant(store: &Store) {
     let mut session = store.begin();
     for id in [LIVE_LEASE, REVOKED_LEASE] {
-        session.set_lease(Lease {
-            id,
-            ttl: 60,
-            expires_at: 60_000,
-            ending: false,
-            is_extended: false,
-            owner: 0,
-        });
+        session.set_lease(Lease { id, ttl: 60, expires_at: 60_000, ending: false, mark: None, owner: 0 });
     }
     session.commit().unwrap();
 }

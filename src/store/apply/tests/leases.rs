@@ -57,14 +57,8 @@ fn grant_enforces_min_ttl_and_rejects_duplicate_id() {
     let machine = Machine::new();
     assert_eq!(grant(&machine, 7, -3), OutcomeResult::LeaseGranted { id: 7, ttl: MIN_LEASE_TTL });
     assert_eq!(grant(&machine, 7, 60), OutcomeResult::Rejected(Rejection::LeaseExists { id: 7 }));
-    let granted = Lease {
-        id: 7,
-        ttl: 2,
-        expires_at: 2_000 + GRACE_PERIOD_MS,
-        ending: false,
-        is_extended: false,
-        owner: 0,
-    };
+    let granted =
+        Lease { id: 7, ttl: 2, expires_at: 2_000 + GRACE_PERIOD_MS, ending: false, mark: None, owner: 0 };
     assert_eq!(lease(&machine, 7), Some(granted));
     assert_eq!(machine.mvcc().revision(), 1, "a grant consumes no revision");
 }
@@ -302,14 +296,8 @@ fn lease_commands_see_earlier_commands_in_batch() {
             OutcomeResult::LeaseGranted { id: 7, ttl: 9 }
         ]
     );
-    let granted = |ttl: i64| Lease {
-        id: 7,
-        ttl,
-        expires_at: expiry(10_000, ttl),
-        ending: false,
-        is_extended: false,
-        owner: 0,
-    };
+    let granted =
+        |ttl: i64| Lease { id: 7, ttl, expires_at: expiry(10_000, ttl), ending: false, mark: None, owner: 0 };
     assert_eq!(
         session.commit().unwrap().leases,
         [

@@ -1,0 +1,53 @@
+//! The leases of a state that a new cluster starts from.
+//!
+//! If writes may be lost, so may the key of a lock, while its holder's lease is still there. A holder that could renew
+//! that lease would never notice, and would work beside the next one. Such leases are therefore *retired*. They are not
+//! revoked, because their holders may rely on them until their TTL has passed (I18).
+
+use kvorum_core::command::RETIRED_LEASES_LEVEL;
+use kvorum_core::error::StorageError;
+use kvorum_mvcc::{Lease, LeaseMark, Store, WriteSession};
+
+use super::force_new_cluster::LEASES_PER_BATCH;
+use crate::store::lease_table::expiry;
+
+/// Resets every live lease to its full TTL, because no client could renew it meanwhile. A retired one stays retired.
+pub(super) fn restart_leases(store: &Store) -> Result<(), StorageError> {
+    let clock = store.lease_clock()?;
+    update_live_leases(store, |session, lease| {
+        let mark = lease.mark.filter(|mark| *mark == LeaseMark::Retired);
+        session.set_lease(Lease { expires_at: expiry(clock, lease.ttl), mark, ..lease });
+    })
+}
+
+/// Lets every live lease run out its TTL, and refuses its renewals. Idempotent.
+///
+/// If there is one, it raises the feature level, because an earlier release would not know that it is retired.
+///
+/// # Errors
+/// [`StorageError`] if storage fails.
+pub fn retire_leases(store: &Store) -> Result<(), StorageError> {
+    update_live_leases(store, |session, lease| {
+        session.raise_feature_level(RETIRED_LEASES_LEVEL);
+        session.set_lease(Lease { mark: Some(LeaseMark::Retired), ..lease });
+    })
+}
+
+/// Calls `update` for each lease that has not ended, and commits in batches.
+fn update_live_leases(
+    store: &Store,
+    update: impl Fn(&mut WriteSession<'_>, Lease),
+) -> Result<(), StorageError> {
+    let mut after = i64::MIN;
+    loop {
+        let leases = store.leases(after, LEASES_PER_BATCH)?;
+        let Some(last) = leases.last() else { return Ok(()) };
+        after = last.id;
+
+        let mut session = store.begin();
+        for lease in leases.into_iter().filter(|lease| !lease.ending) {
+            update(&mut session, lease);
+        }
+        session.commit()?;
+    }
+}
