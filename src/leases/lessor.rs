@@ -5,7 +5,7 @@
 //! decides. A keep-alive that precedes the expiry in the log wins.
 //!
 //! An acknowledged keep-alive always does. Each tick carries the renewals that the leader has deferred, and before its
-//! first tick, a new leader extends every lease whose renewal a predecessor may have deferred.
+//! first tick, a new leader extends every unmarked lease, because a predecessor may have deferred its renewal.
 //!
 //! An expiry is proposed only after a quorum has confirmed this node's leadership. One command deletes at
 //! most 1,000 keys, or those of one larger lease. A lease with more keys than any command may delete expires

@@ -20,7 +20,9 @@ use crate::deadline::millis;
 /// Grace period added to a lease's TTL, in milliseconds, because the replicated lease clock may lag the
 /// leader's by this much.
 pub const GRACE_PERIOD_MS: u64 = 500;
-/// The longest TTL, in seconds, whose renewals may be deferred. A failover can extend such a lease by half of it.
+/// The most that a failover adds to a lease, in milliseconds.
+const MAX_EXTENSION_MS: u64 = 600_000;
+/// The longest TTL, in seconds, whose renewals may be deferred. An extension must be able to stand in for one.
 const MAX_DEFERRED_TTL: i64 = 600;
 /// How far the lease clock is extrapolated after its last tick. The leader ticks about twice a second, so a
 /// longer gap means that the clock has stopped.
@@ -58,6 +60,16 @@ fn may_defer_renewal(lease: &Lease, clock: u64) -> bool {
 /// semantics.
 pub(super) fn may_lack_renewal(lease: &Lease, clock: u64) -> bool {
     may_defer_renewal(lease, clock.saturating_sub(GRACE_PERIOD_MS)) && !is_renewed_since(lease, clock)
+}
+
+/// Returns the expiry to which a new leader extends `lease` at `clock`, or `None` if it leaves the lease as it is. Part
+/// of the log's semantics.
+pub(super) fn extended_expiry(lease: &Lease, clock: u64) -> Option<u64> {
+    let is_running = !lease.ending && lease.expires_at > clock;
+    if !is_running || lease.mark.is_some() || is_renewed_since(lease, clock) {
+        return None;
+    }
+    Some(expiry(clock, lease.ttl).min(lease.expires_at.saturating_add(MAX_EXTENSION_MS)))
 }
 
 /// The lease table. Every method briefly takes a lock.
@@ -230,11 +242,11 @@ impl LeaseTable {
         inner.get(id).is_some_and(|lease| may_lack_renewal(&lease, inner.clock))
     }
 
-    /// Returns the ids of all such leases, in order. A new leader must extend them.
+    /// Returns the ids of the leases that a new leader extends, in order. They include all such leases.
     pub fn to_extend(&self) -> Vec<i64> {
         let inner = self.inner.read();
         let leases = inner.leases.iter().map(|(id, entry)| entry.lease(*id));
-        leases.filter(|lease| may_lack_renewal(lease, inner.clock)).map(|lease| lease.id).collect()
+        leases.filter(|lease| extended_expiry(lease, inner.clock).is_some()).map(|lease| lease.id).collect()
     }
 
     /// Returns the ids of up to `limit` live leases that have expired at `clock`, oldest expiry first.
@@ -389,7 +401,7 @@ mod tests {
     fn renewal_is_deferrable_only_with_half_of_the_ttl_left() {
         let granted = |ttl| lease(1, ttl, expiry(0, ttl));
         let extended = Lease { mark: Some(LeaseMark::Extended), ..granted(10) };
-        for (lease, clock, is_deferrable, is_to_extend) in [
+        for (lease, clock, is_deferrable, may_lack_renewal) in [
             (granted(10), 0, true, false),
             (granted(10), 1, true, true),
             (granted(10), 5_000, true, true),
@@ -407,7 +419,8 @@ mod tests {
         ] {
             let table = with(&[LeaseChange::Set(lease), LeaseChange::Clock(clock)]);
             assert_eq!(table.deferrable(1), is_deferrable.then_some((lease, clock)), "{lease:?} at {clock}");
-            assert_eq!(table.to_extend() == [1], is_to_extend, "{lease:?} at {clock}");
+            assert_eq!(table.may_lack_renewal(1), may_lack_renewal, "{lease:?} at {clock}");
+            assert!(!may_lack_renewal || table.to_extend() == [1], "{lease:?} at {clock}");
         }
     }
 

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use kvorum_core::auth::{AuthStore, Principal, Request};
-use kvorum_core::command::{AlarmKind, OutcomeResult, Rejection};
+use kvorum_core::command::{AlarmKind, FULL_EXTENSION_LEVEL, OutcomeResult, Rejection};
 use kvorum_core::error::StorageError;
 use kvorum_core::mutants::Mutant;
 use kvorum_mvcc::{DeleteLimit, Lease, LeaseMark, WriteSession};
 use twox_hash::XxHash3_64;
 
-use crate::store::lease_table::{expiry, is_renewable, may_lack_renewal};
+use crate::store::lease_table::{expiry, extended_expiry, is_renewable, may_lack_renewal};
 
 // These limits are part of the log's semantics; see `tests/agreement.rs`.
 
@@ -170,14 +170,16 @@ fn restart_ttl(session: &mut WriteSession<'_>, id: i64, clock: u64) -> Result<i6
     Ok(lease.ttl)
 }
 
-/// Renews and marks those of the leases `ids` that may lack a renewal which an earlier leader has acknowledged.
+/// Extends and marks those of the leases `ids` that are unmarked. Below [`FULL_EXTENSION_LEVEL`], only those that may
+/// lack a renewal which an earlier leader has acknowledged.
 pub(super) fn extend(session: &mut WriteSession<'_>, ids: &[i64]) -> Result<(), StorageError> {
     let clock = session.lease_clock()?;
+    let extends_all = session.feature_level() >= FULL_EXTENSION_LEVEL;
     for id in ids {
         if let Some(lease) = session.lease(*id)?
-            && may_lack_renewal(&lease, clock)
+            && (extends_all || may_lack_renewal(&lease, clock))
+            && let Some(expires_at) = extended_expiry(&lease, clock)
         {
-            let expires_at = expiry(clock, lease.ttl);
             session.set_lease(Lease { expires_at, mark: Some(LeaseMark::Extended), ..lease });
         }
     }

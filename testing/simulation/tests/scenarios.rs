@@ -116,11 +116,11 @@ fn no_fault_loses_a_deferred_renewal() {
 
 #[test]
 fn mutants_that_lose_a_deferred_renewal_cause_early_expiries() {
-    let failover = with_lapsing_leases(json!({"fault": "kill_leader"}));
     for (mutant, mut scenario) in [
-        ("defer-late-renewal", failover.clone()),
+        // The first failover marks the leases, so the later ones do not make up for a lost renewal.
+        ("defer-late-renewal", with_lapsing_leases(json!({"fault": {"kill_leaders": [4, 2_000]}}))),
         ("forget-renewal", rejected_tick()),
-        ("skip-extension", failover),
+        ("skip-extension", with_lapsing_leases(json!({"fault": "kill_leader"}))),
     ] {
         scenario["seconds"] = 20.into();
         let observed = run_mutant(Some(mutant), &scenario, 1);
@@ -130,9 +130,9 @@ fn mutants_that_lose_a_deferred_renewal_cause_early_expiries() {
 
 #[test]
 fn repeated_failovers_extend_a_lease_only_once() {
-    // Half the TTL, two grace periods, and what a dozen elections take.
+    // The TTL, two grace periods, and what a dozen elections take.
     let scenario = with_lapsing_leases(json!({"fault": {"kill_leaders": [12, 2_000]}, "seconds": 30}));
-    assert_at_most(&scenario, &[("early_expiries", 0), ("overrun_ms", 8_500)]);
+    assert_at_most(&scenario, &[("early_expiries", 0), ("overrun_ms", 13_500)]);
 }
 
 /// Near the heartbeat interval, each response arrives between two heartbeats.

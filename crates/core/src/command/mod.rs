@@ -46,6 +46,8 @@ pub const FIRST_FEATURE_LEVEL: u8 = 1;
 pub const STORED_LOGINS_LEVEL: u8 = 2;
 /// The feature level from which a restore or a recovery can retire leases.
 pub const RETIRED_LEASES_LEVEL: u8 = 2;
+/// The feature level from which a new leader extends every unmarked lease.
+pub const FULL_EXTENSION_LEVEL: u8 = 2;
 
 /// Precedes a command's space limit, in the place of the write's tag.
 const SPACE_LIMIT_TAG: u8 = 0x80;
@@ -122,7 +124,7 @@ pub enum Write {
         /// Leases whose renewals the leader has already authorized and acknowledged.
         renewed: Vec<i64>,
     },
-    /// Renews, at the start of a term, those of the leases whose renewals an earlier leader may have acknowledged
+    /// Extends leases at the start of a term, because an earlier leader may have acknowledged their renewals
     /// without logging them. It marks them, so that no leader extends them again before their next renewal.
     LeaseExtend {
         /// Lease ids; some may no longer exist.

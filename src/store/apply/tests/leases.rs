@@ -255,6 +255,27 @@ fn lease_is_extended_only_once_between_renewals() {
 }
 
 #[test]
+fn extension_covers_late_and_long_leases_from_the_second_level() {
+    let machine = Machine::new();
+    machine.run(&Command::new(Write::FeatureLevel { term: TERM, level: 2 }));
+    for (id, ttl) in [(1, 701), (2, 3_600), (3, 699)] {
+        grant(&machine, id, ttl);
+    }
+    tick(&machine, TERM, 690_000, &[]);
+    grant(&machine, 4, 10);
+    let extend_at = |clock| {
+        tick(&machine, TERM, clock, &[]);
+        machine.run(&Command::new(Write::LeaseExtend { ids: vec![1, 2, 3, 4] }));
+        [1, 2, 3, 4].map(|id| lease(&machine, id).unwrap().expires_at)
+    };
+
+    // The third lease has expired already, and only awaits its revocation.
+    let extended = [expiry(600_000, 701), expiry(600_000, 3_600), expiry(0, 699), expiry(700_000, 10)];
+    assert_eq!(extend_at(700_000), extended);
+    assert_eq!(extend_at(705_000), extended);
+}
+
+#[test]
 fn lease_clock_is_monotonic_and_ignores_other_terms() {
     let machine = Machine::new();
     grant(&machine, 7, 2);
