@@ -21,6 +21,8 @@ use crate::store::lease_table::{GRACE_PERIOD_MS, PendingExpiry};
 /// Interval between ticks. It is less than the grace period, so that a slightly late tick does not hold back the
 /// clock.
 pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(450);
+/// Interval before a new leader's first tick. It then doubles, so that leases age even if every term is short.
+const FIRST_TICK_INTERVAL: Duration = Duration::from_millis(10);
 /// A longer gap between two clock reads means that the process stalled. Clients could not renew during the
 /// stall, so it does not count as lease time.
 const STALL_THRESHOLD: Duration = Duration::from_secs(3);
@@ -49,6 +51,8 @@ pub(super) struct LeaseClock {
     last_replicated: u64,
     /// When a tick was last proposed.
     last_proposed: Instant,
+    /// Interval from then until the next tick.
+    interval: Duration,
 }
 
 impl LeaseClock {
@@ -61,7 +65,14 @@ impl LeaseClock {
             last_read: now,
             last_replicated: replicated,
             last_proposed: now,
+            interval: TICK_INTERVAL,
         }
+    }
+
+    /// Like [`Self::anchored`], for a leader that has inherited leases. The time since its last tick is lost with its
+    /// term, so it ticks more often at first.
+    pub(super) fn inherited(replicated: u64, now: Instant) -> Self {
+        Self { interval: FIRST_TICK_INTERVAL, ..Self::anchored(replicated, now) }
     }
 
     /// Returns the running time, given the current replicated time.
@@ -97,7 +108,7 @@ impl LeaseClock {
         if upcoming.has_ending || until_due == Some(0) {
             return Step::Expire(running);
         }
-        let next_tick = self.last_proposed + TICK_INTERVAL;
+        let next_tick = self.last_proposed + self.interval;
         if now >= next_tick {
             return Step::Tick(running);
         }
@@ -109,6 +120,7 @@ impl LeaseClock {
     /// Records that a tick is being proposed.
     pub(super) fn record_proposal(&mut self, now: Instant) {
         self.last_proposed = now;
+        self.interval = TICK_INTERVAL.min(2 * self.interval);
     }
 }
 
@@ -137,6 +149,23 @@ mod tests {
         let ticked = upcoming(5_450, Some(90_000));
         assert_eq!(clock.step(&ticked, start + TICK_INTERVAL), Step::Wait(start + 2 * TICK_INTERVAL));
         assert_eq!(clock.read(5_450, start + ms(834)), 5_834);
+    }
+
+    #[test]
+    fn new_leader_ticks_at_growing_intervals() {
+        let start = Instant::now();
+        let mut clock = LeaseClock::inherited(0, start);
+        let (mut now, mut ticks) = (start, vec![0]);
+        while ticks.len() < 9 {
+            match clock.step(&upcoming(ticks[ticks.len() - 1], Some(90_000)), now) {
+                Step::Wait(until) => now = until,
+                Step::Tick(time) | Step::Expire(time) => {
+                    clock.record_proposal(now);
+                    ticks.push(time);
+                }
+            }
+        }
+        assert_eq!(ticks, [0, 10, 30, 70, 150, 310, 630, 1_080, 1_530]);
     }
 
     #[test]

@@ -149,7 +149,7 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
             self.sleep(RETRY_BACKOFF).await?;
         }
 
-        let mut clock = None;
+        let mut clock = Some(LeaseClock::inherited(self.node()?.leases().clock(), Instant::now()));
         while self.is_leader() {
             // Lease time stands still while there are no leases.
             let mut upcoming = self.node()?.leases().upcoming();

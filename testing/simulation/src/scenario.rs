@@ -72,6 +72,8 @@ enum Fault {
     AbandonedSwitchover(u64),
     /// The operator asks for a leadership transfer to this node, or to any.
     Transfer(Option<NodeId>),
+    /// The operator asks for a transfer again and again, this long after the previous one.
+    RepeatedTransfers(u64),
     /// Raft itself is told to transfer leadership to this node, without the leader's checks.
     UncheckedTransfer(NodeId),
     /// A follower's process is killed, and then leadership is transferred.
@@ -443,6 +445,16 @@ async fn lose_power(cluster: Rc<Cluster>, nodes: Vec<NodeId>, delay: Duration) {
     }
 }
 
+/// Transfers the leadership until the run ends, and pauses for `term` after each transfer.
+async fn repeat_transfers(cluster: Rc<Cluster>, term: Duration) {
+    loop {
+        if let Some(leader) = cluster.leader() {
+            let _ = call(&cluster, leader, async |caller| caller.transfer_leader(None).await).await;
+        }
+        sleep(term).await;
+    }
+}
+
 /// Kills and restarts `count` leaders in a row, each after `tenure`.
 async fn kill_leaders(cluster: Rc<Cluster>, count: usize, tenure: Duration) {
     for _ in 0..count {
@@ -777,6 +789,9 @@ impl Scenario {
             ),
             // The request may be rejected.
             Fault::Transfer(to) => drop(transfer(to).await),
+            Fault::RepeatedTransfers(ms) => {
+                drop(spawn_local(repeat_transfers(Rc::clone(cluster), Duration::from_millis(ms))));
+            }
             Fault::UncheckedTransfer(to) => {
                 let core = cluster.core(leader).ok_or_else(|| io::Error::other("the node is down"))?;
                 core.raft.trigger().transfer_leader(to).await.map_err(io::Error::other)?;

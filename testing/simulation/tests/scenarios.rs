@@ -135,6 +135,16 @@ fn repeated_failovers_extend_a_lease_only_once() {
     assert_at_most(&scenario, &[("early_expiries", 0), ("overrun_ms", 13_500)]);
 }
 
+#[test]
+fn leases_age_in_terms_that_are_shorter_than_a_tick() {
+    for term_ms in [100, 300] {
+        let scenario = with_lapsing_leases(json!({"fault": {"repeated_transfers": term_ms}, "seconds": 40}));
+        let observed = assert_observed(&scenario, &json!({"early_expiries": 0}));
+        assert!(observed["terms"].as_u64() > Some(80), "{observed}");
+        assert!(observed["lapsed_leases"].as_u64() > Some(300), "{observed}");
+    }
+}
+
 /// Near the heartbeat interval, each response arrives between two heartbeats.
 #[test]
 fn idle_cluster_on_a_long_link_holds_no_elections() {
