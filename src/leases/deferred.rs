@@ -20,7 +20,7 @@ pub(super) struct DeferredRenewals(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// For each lease, the lease clock at its latest deferred renewal.
+    /// For each lease, the renewal clock at its latest deferred renewal.
     renewed_at: BTreeMap<i64, u64>,
     /// The latest term in which this node has extended the leases that its predecessors may have renewed.
     extended_in: Option<u64>,
@@ -74,7 +74,7 @@ impl DeferredRenewals {
         let inner = self.0.lock();
         let awaits_extension = inner.extended_in != Some(term) && leases.may_lack_renewal(id);
         let renewed_at =
-            if awaits_extension { Some(leases.clock()) } else { inner.renewed_at.get(&id).copied() };
+            if awaits_extension { Some(leases.renewal_clock()) } else { inner.renewed_at.get(&id).copied() };
         leases.remaining_after_renewal(id, renewed_at, now).map_or(0, |(_, seconds)| seconds)
     }
 }

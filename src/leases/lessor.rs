@@ -22,9 +22,10 @@ use tokio::time::Instant;
 
 use super::clock::{LeaseClock, Step};
 use super::deferred::{DeferredRenewals, MAX_DEFERRED};
+use super::extra_grace::TickLatencies;
 use crate::consensus::raft_status::RaftStatus;
 use crate::openraft_network::forward::ForwardError;
-use crate::store::lease_table::PendingExpiry;
+use crate::store::lease_table::{LeaseTime, PendingExpiry};
 use crate::store::{KEYS_PER_REVOKE_STEP, LeaseTable, MAX_LEASES_EXPIRED};
 
 /// Backoff after a failed leadership check or tick.
@@ -71,7 +72,7 @@ pub(super) trait Leader: Send + Sync {
     fn tick(
         &self,
         term: u64,
-        clock: u64,
+        time: LeaseTime,
         expired: Vec<i64>,
         renewed: Vec<i64>,
     ) -> impl Future<Output = Result<(), ForwardError>> + Send;
@@ -105,6 +106,7 @@ pub(super) async fn run<L: Leader>(
             leader_term,
             batch_size: MIN_EXPIRY_BATCH,
             tick_latency: Duration::ZERO,
+            latencies: TickLatencies::default(),
         };
         if lessor.lead().await.is_err() {
             return;
@@ -136,6 +138,7 @@ struct Lessor<'a, F> {
     batch_size: usize,
     /// Latency of the last tick that expired nothing.
     tick_latency: Duration,
+    latencies: TickLatencies,
 }
 
 impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
@@ -161,7 +164,7 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
 
             // Ticks that can delete nothing would only fill the log.
             let space = self.node()?.space();
-            let is_overdue = upcoming.first_expiry.is_some_and(|first| first <= upcoming.clock);
+            let is_overdue = upcoming.first_expiry.is_some_and(|first| first <= upcoming.time.clock);
             if (upcoming.has_ending && space != SpaceFor::Everything)
                 || (is_overdue && space == SpaceFor::Nothing)
             {
@@ -205,7 +208,7 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
         upcoming: &PendingExpiry,
     ) -> Result<Result<(), ForwardError>, Stopped> {
         let now = Instant::now();
-        let clock = clock.get_or_insert_with(|| LeaseClock::anchored(upcoming.clock, now));
+        let clock = clock.get_or_insert_with(|| LeaseClock::anchored(upcoming.time.clock, now));
         match clock.step(upcoming, now) {
             Step::Wait(until) => {
                 self.sleep(until - now).await?;
@@ -273,11 +276,14 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
         }
     }
 
-    async fn tick(&self, node: &L, time: u64, expired: Vec<i64>) -> Result<(), ForwardError> {
+    async fn tick(&mut self, node: &L, time: u64, expired: Vec<i64>) -> Result<(), ForwardError> {
         // A tick that failed may have been applied since. Renewing its leases again would prolong them.
         let deferred = node.deferred();
         deferred.forget_applied(node.leases());
-        node.tick(self.leader_term.term, time, expired, deferred.for_tick()).await?;
+        let started = Instant::now();
+        let tick = LeaseTime { clock: time, extra_grace: self.latencies.extra_grace() };
+        node.tick(self.leader_term.term, tick, expired, deferred.for_tick()).await?;
+        self.latencies.record(started.elapsed());
         deferred.forget_applied(node.leases());
 
         if node.leases().clock() < time {

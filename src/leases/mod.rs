@@ -13,13 +13,14 @@ pub(crate) mod renewals;
 
 mod clock;
 mod deferred;
+mod extra_grace;
 mod lessor;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kvorum_core::auth::Principal;
-use kvorum_core::command::{AlarmKind, Command, Outcome, OutcomeResult, Write};
+use kvorum_core::command::{AlarmKind, Command, EXTRA_GRACE_LEVEL, Outcome, OutcomeResult, Write};
 use kvorum_core::error::Error;
 use kvorum_core::memory_budget::FlowKey;
 use kvorum_core::metrics::Counter;
@@ -38,6 +39,7 @@ use crate::consensus::Consensus;
 use crate::context::NodeContext;
 use crate::openraft_network::forward::{ForwardError, Renewed};
 use crate::store::LeaseTable;
+use crate::store::lease_table::LeaseTime;
 
 /// Disk space in bytes below which the lessor waits for the next reports. It is enough for a key of 4 KiB.
 const MIN_EXPIRY_BYTES: u64 = 20 << 10;
@@ -229,7 +231,7 @@ impl Leader for Arc<Leases> {
     async fn tick(
         &self,
         term: u64,
-        clock: u64,
+        time: LeaseTime,
         expired: Vec<i64>,
         renewed: Vec<i64>,
     ) -> Result<(), ForwardError> {
@@ -242,7 +244,8 @@ impl Leader for Arc<Leases> {
             )));
         }
 
-        self.propose(Write::LeaseTick { term, clock, expired, renewed }).await
+        let extra_grace = if self.node.feature_level() >= EXTRA_GRACE_LEVEL { time.extra_grace } else { 0 };
+        self.propose(Write::LeaseTick { term, clock: time.clock, expired, renewed, extra_grace }).await
     }
 
     async fn extend(&self, ids: Vec<i64>) -> Result<(), ForwardError> {

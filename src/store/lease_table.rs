@@ -30,8 +30,37 @@ const MAX_EXTRAPOLATION: Duration = Duration::from_secs(2);
 /// Number of leases read per page while loading the table.
 const LOAD_PAGE_SIZE: usize = 4_096;
 
-/// Returns the lease clock time at which a lease expires if it is granted or renewed at `clock` for `ttl`
-/// seconds. Part of the log's semantics.
+/// The replicated lease time, in milliseconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct LeaseTime {
+    /// The lease clock, by which leases expire.
+    pub clock: u64,
+    /// What the leader has added to the grace period, because its ticks are slow.
+    pub extra_grace: u64,
+}
+
+impl LeaseTime {
+    /// Reads the lease time of `store`.
+    pub(super) fn load(store: &Store) -> Result<Self, StorageError> {
+        Ok(Self { clock: store.lease_clock()?, extra_grace: store.extra_grace()? })
+    }
+
+    /// Returns the *renewal clock*, from which a grant or a renewal counts. It never decreases, and the leader's running
+    /// clock is at most the grace period ahead of it.
+    pub fn renewal_clock(self) -> u64 {
+        self.clock.saturating_add(self.extra_grace)
+    }
+
+    /// Returns the time after `tick`. Part of the log's semantics.
+    pub(crate) fn advanced_to(self, tick: Self) -> Self {
+        let clock = tick.clock.max(self.clock);
+        // The leader's running clock may have used the earlier grace period already.
+        Self { clock, extra_grace: tick.extra_grace.max(self.renewal_clock().saturating_sub(clock)) }
+    }
+}
+
+/// Returns the lease clock time at which a lease expires if it is granted or renewed at the renewal clock `clock` for
+/// `ttl` seconds. Part of the log's semantics.
 pub(super) fn expiry(clock: u64, ttl: i64) -> u64 {
     let ttl_ms = ttl.unsigned_abs().saturating_mul(1_000);
     clock.saturating_add(ttl_ms).saturating_add(GRACE_PERIOD_MS)
@@ -47,7 +76,7 @@ fn is_renewed_since(lease: &Lease, clock: u64) -> bool {
     lease.expires_at >= expiry(clock, lease.ttl)
 }
 
-/// Returns whether a leader whose lease clock is at `clock` may acknowledge a renewal of `lease` before it logs it: half
+/// Returns whether a leader whose renewal clock is at `clock` may acknowledge a renewal of `lease` before it logs it: half
 /// of the TTL is left, and the lease is not marked.
 fn may_defer_renewal(lease: &Lease, clock: u64) -> bool {
     let half_ttl_ms = lease.ttl.unsigned_abs().saturating_mul(500);
@@ -55,21 +84,22 @@ fn may_defer_renewal(lease: &Lease, clock: u64) -> bool {
     !lease.ending && lease.mark.is_none() && lease.ttl <= MAX_DEFERRED_TTL && left_ms >= half_ttl_ms
 }
 
-/// Returns whether a leader may have acknowledged a renewal that `lease` lacks, in a state whose lease clock is at
-/// `clock`. The tick that was in flight then has advanced the clock by at most the grace period. Part of the log's
-/// semantics.
-pub(super) fn may_lack_renewal(lease: &Lease, clock: u64) -> bool {
-    may_defer_renewal(lease, clock.saturating_sub(GRACE_PERIOD_MS)) && !is_renewed_since(lease, clock)
+/// Returns whether a leader may have acknowledged a renewal that `lease` lacks, in a state at `time`. The tick
+/// that was in flight then has advanced the lease clock to at most the grace period past that leader's renewal clock.
+/// Part of the log's semantics.
+pub(super) fn may_lack_renewal(lease: &Lease, time: LeaseTime) -> bool {
+    may_defer_renewal(lease, time.clock.saturating_sub(GRACE_PERIOD_MS))
+        && !is_renewed_since(lease, time.renewal_clock())
 }
 
-/// Returns the expiry to which a new leader extends `lease` at `clock`, or `None` if it leaves the lease as it is. Part
+/// Returns the expiry to which a new leader extends `lease` at `time`, or `None` if it leaves the lease as it is. Part
 /// of the log's semantics.
-pub(super) fn extended_expiry(lease: &Lease, clock: u64) -> Option<u64> {
-    let is_running = !lease.ending && lease.expires_at > clock;
-    if !is_running || lease.mark.is_some() || is_renewed_since(lease, clock) {
+pub(super) fn extended_expiry(lease: &Lease, time: LeaseTime) -> Option<u64> {
+    let is_running = !lease.ending && lease.expires_at > time.clock;
+    if !is_running || lease.mark.is_some() || is_renewed_since(lease, time.renewal_clock()) {
         return None;
     }
-    Some(expiry(clock, lease.ttl).min(lease.expires_at.saturating_add(MAX_EXTENSION_MS)))
+    Some(expiry(time.renewal_clock(), lease.ttl).min(lease.expires_at.saturating_add(MAX_EXTENSION_MS)))
 }
 
 /// The lease table. Every method briefly takes a lock.
@@ -103,15 +133,15 @@ struct Inner {
     /// The live leases, by expiry time.
     by_expiry: BTreeSet<(u64, i64)>,
     ending: BTreeSet<i64>,
-    clock: u64,
+    time: LeaseTime,
     clock_seen: Instant,
 }
 
 /// What the lessor needs to schedule its next tick.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PendingExpiry {
-    /// The replicated lease clock.
-    pub clock: u64,
+    /// The replicated lease time.
+    pub time: LeaseTime,
     /// The earliest expiry time; `None` if there is no live lease.
     pub first_expiry: Option<u64>,
     /// Whether any expired or revoked lease still has keys to delete.
@@ -127,7 +157,7 @@ impl PendingExpiry {
 
 impl Default for LeaseTable {
     fn default() -> Self {
-        Self { inner: RwLock::new(Inner::new(0)), work: Arc::new(Notify::new()) }
+        Self { inner: RwLock::new(Inner::new(LeaseTime::default())), work: Arc::new(Notify::new()) }
     }
 }
 
@@ -137,7 +167,7 @@ impl LeaseTable {
     /// # Errors
     /// [`StorageError`] if the store cannot be read.
     pub fn load(&self, store: &Store) -> Result<(), StorageError> {
-        let mut fresh = Inner::new(store.lease_clock()?);
+        let mut fresh = Inner::new(LeaseTime::load(store)?);
         let mut after = i64::MIN;
         loop {
             let page = store.leases(after, LOAD_PAGE_SIZE)?;
@@ -169,9 +199,10 @@ impl LeaseTable {
                 LeaseChange::Set(lease) => inner.set(*lease),
                 LeaseChange::Removed(id) => inner.remove(*id),
                 LeaseChange::Clock(clock) => {
-                    inner.clock = *clock;
+                    inner.time.clock = *clock;
                     inner.clock_seen = Instant::now();
                 }
+                LeaseChange::ExtraGrace(millis) => inner.time.extra_grace = *millis,
             }
         }
 
@@ -205,7 +236,7 @@ impl LeaseTable {
         self.remaining_after_renewal(id, None, now)
     }
 
-    /// Like [`Self::remaining`], but also counts a renewal at the lease clock `renewed_at` that is not logged yet.
+    /// Like [`Self::remaining`], but also counts a renewal at the renewal clock `renewed_at` that is not logged yet.
     pub fn remaining_after_renewal(
         &self,
         id: i64,
@@ -217,18 +248,19 @@ impl LeaseTable {
         let expires_at = renewed_at.map_or(0, |clock| expiry(clock, lease.ttl)).max(lease.expires_at);
 
         let since_seen = now.saturating_duration_since(inner.clock_seen).min(MAX_EXTRAPOLATION);
-        let running = inner.clock.saturating_add(millis(since_seen));
+        let running = inner.time.renewal_clock().saturating_add(millis(since_seen));
         let remaining = expires_at.saturating_sub(GRACE_PERIOD_MS).saturating_sub(running);
         Some((lease, i64::try_from(remaining / 1_000).unwrap_or(i64::MAX)))
     }
 
-    /// Returns the lease `id` and the lease clock, if a leader with this state need not log a renewal before it
+    /// Returns the lease `id` and the renewal clock, if a leader with this state need not log a renewal before it
     /// acknowledges it: the renewal may be deferred, or would change nothing.
     pub fn deferrable(&self, id: i64) -> Option<(Lease, u64)> {
         let inner = self.inner.read();
         let lease = inner.get(id).filter(is_renewable)?;
-        let is_deferrable = may_defer_renewal(&lease, inner.clock) || Mutant::DeferLateRenewal.is_active();
-        (is_deferrable || is_renewed_since(&lease, inner.clock)).then_some((lease, inner.clock))
+        let clock = inner.time.renewal_clock();
+        let is_deferrable = may_defer_renewal(&lease, clock) || Mutant::DeferLateRenewal.is_active();
+        (is_deferrable || is_renewed_since(&lease, clock)).then_some((lease, clock))
     }
 
     /// Returns whether the lease `id` is live, and would last longer if it had been renewed at `clock`.
@@ -239,14 +271,14 @@ impl LeaseTable {
     /// Returns whether a leader may have acknowledged a renewal of the lease `id` that this state lacks.
     pub fn may_lack_renewal(&self, id: i64) -> bool {
         let inner = self.inner.read();
-        inner.get(id).is_some_and(|lease| may_lack_renewal(&lease, inner.clock))
+        inner.get(id).is_some_and(|lease| may_lack_renewal(&lease, inner.time))
     }
 
     /// Returns the ids of the leases that a new leader extends, in order. They include all such leases.
     pub fn to_extend(&self) -> Vec<i64> {
         let inner = self.inner.read();
         let leases = inner.leases.iter().map(|(id, entry)| entry.lease(*id));
-        leases.filter(|lease| extended_expiry(lease, inner.clock).is_some()).map(|lease| lease.id).collect()
+        leases.filter(|lease| extended_expiry(lease, inner.time).is_some()).map(|lease| lease.id).collect()
     }
 
     /// Returns the ids of up to `limit` live leases that have expired at `clock`, oldest expiry first.
@@ -278,14 +310,19 @@ impl LeaseTable {
 
     /// Returns the replicated lease clock, in milliseconds.
     pub fn clock(&self) -> u64 {
-        self.inner.read().clock
+        self.inner.read().time.clock
+    }
+
+    /// Returns the [renewal clock](LeaseTime::renewal_clock), in milliseconds.
+    pub fn renewal_clock(&self) -> u64 {
+        self.inner.read().time.renewal_clock()
     }
 
     /// Returns a consistent summary of the pending work.
     pub fn upcoming(&self) -> PendingExpiry {
         let inner = self.inner.read();
         PendingExpiry {
-            clock: inner.clock,
+            time: inner.time,
             first_expiry: inner.by_expiry.first().map(|(expires_at, _)| *expires_at),
             has_ending: !inner.ending.is_empty(),
         }
@@ -293,12 +330,12 @@ impl LeaseTable {
 }
 
 impl Inner {
-    fn new(clock: u64) -> Self {
+    fn new(time: LeaseTime) -> Self {
         Self {
             leases: BTreeMap::new(),
             by_expiry: BTreeSet::new(),
             ending: BTreeSet::new(),
-            clock,
+            time,
             clock_seen: Instant::now(),
         }
     }
@@ -368,7 +405,10 @@ mod tests {
         assert_eq!(table.ending(10), [4]);
         assert_eq!(table.ids(), [2, 1, 3]);
         assert_eq!((table.len(), table.get(4).map(|lease| lease.ending)), (3, Some(true)));
-        assert_eq!(table.upcoming(), PendingExpiry { clock: 0, first_expiry: Some(4_000), has_ending: true });
+        assert_eq!(
+            table.upcoming(),
+            PendingExpiry { time: LeaseTime::default(), first_expiry: Some(4_000), has_ending: true }
+        );
     }
 
     #[test]
@@ -471,7 +511,7 @@ mod tests {
                 match change {
                     LeaseChange::Set(lease) => drop(model.insert(lease.id, lease)),
                     LeaseChange::Removed(id) => drop(model.remove(&id)),
-                    LeaseChange::Clock(_) => {}
+                    LeaseChange::Clock(_) | LeaseChange::ExtraGrace(_) => {}
                 }
             }
             let mut live: Vec<_> =

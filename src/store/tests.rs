@@ -136,7 +136,13 @@ fn command(index: u64, rng: &mut SplitMix64) -> Command {
         8 => Write::LeaseRenew { ids: vec![1, 2, 3] },
         9 => {
             let term = 1 + index / TERM_ENTRIES - rng.below(2).min(index / TERM_ENTRIES);
-            Write::LeaseTick { term, clock: 20 * index, expired: vec![1, 2, 3], renewed: Vec::new() }
+            Write::LeaseTick {
+                term,
+                clock: 20 * index,
+                expired: vec![1, 2, 3],
+                renewed: Vec::new(),
+                extra_grace: 0,
+            }
         }
         10 if rng.below(4) == 0 => Write::Compact { revision: rng.below(index) as i64 },
         10..=14 => Write::Txn(txn(key, value, lease, rng)),

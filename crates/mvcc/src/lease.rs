@@ -15,7 +15,7 @@ use crate::engine::{Batch, ColumnFamily, Scan};
 use crate::gaps::{GapCursor, MAX_SKIPPED};
 use crate::lease_limit::{LIMIT_KEY, LeaseCounts, stored_limit};
 use crate::schema::{
-    self, ATTACHMENT_PREFIX_BYTES, LEASE_CLOCK_KEY, LEASE_KEYS, LEASES, META, corrupt_lease,
+    self, ATTACHMENT_PREFIX_BYTES, EXTRA_GRACE_KEY, LEASE_CLOCK_KEY, LEASE_KEYS, LEASES, META, corrupt_lease,
 };
 use crate::shared::Shared;
 use crate::{Lease, LeaseChange, Store, WriteSession};
@@ -97,7 +97,12 @@ impl Store {
 
     /// Returns the lease clock in milliseconds.
     pub fn lease_clock(&self) -> Result<u64, StorageError> {
-        stored_clock(&self.shared)
+        stored_millis(&self.shared, LEASE_CLOCK_KEY)
+    }
+
+    /// Returns the milliseconds that are added to the grace period of a lease that is granted or renewed now.
+    pub fn extra_grace(&self) -> Result<u64, StorageError> {
+        stored_millis(&self.shared, EXTRA_GRACE_KEY)
     }
 }
 
@@ -141,6 +146,8 @@ pub(super) struct LeaseDelta {
     pub(super) swept: BTreeMap<i64, Option<Bytes>>,
     /// The new lease clock, if it was advanced.
     clock: Option<u64>,
+    /// The new extra grace period, if it was set.
+    extra_grace: Option<u64>,
     /// The new lease limit, if it was set.
     pub(super) limit: Option<u64>,
     pub(super) counts: LeaseCounts,
@@ -255,7 +262,7 @@ impl WriteSession<'_> {
 
     /// Returns the lease clock in milliseconds.
     pub fn lease_clock(&self) -> Result<u64, StorageError> {
-        self.leases.clock.map_or_else(|| stored_clock(self.shared), Ok)
+        self.leases.clock.map_or_else(|| stored_millis(self.shared, LEASE_CLOCK_KEY), Ok)
     }
 
     /// Sets the lease clock.
@@ -263,6 +270,18 @@ impl WriteSession<'_> {
         self.batch.put(self.families.meta, LEASE_CLOCK_KEY, &clock.to_le_bytes());
         self.leases.clock = Some(clock);
         self.committed.leases.push(LeaseChange::Clock(clock));
+    }
+
+    /// Returns the extra grace period in milliseconds.
+    pub fn extra_grace(&self) -> Result<u64, StorageError> {
+        self.leases.extra_grace.map_or_else(|| stored_millis(self.shared, EXTRA_GRACE_KEY), Ok)
+    }
+
+    /// Sets the extra grace period.
+    pub fn set_extra_grace(&mut self, millis: u64) {
+        self.batch.put(self.families.meta, EXTRA_GRACE_KEY, &millis.to_le_bytes());
+        self.leases.extra_grace = Some(millis);
+        self.committed.leases.push(LeaseChange::ExtraGrace(millis));
     }
 
     /// Updates the attachment index when a key moves between leases. Zero means no lease.
@@ -315,8 +334,8 @@ fn stored_lease(shared: &Shared, id: i64) -> Result<Option<Lease>, StorageError>
     found.map(|value| Lease::decode(&key, &value)).transpose().map_err(corrupt_lease)
 }
 
-fn stored_clock(shared: &Shared) -> Result<u64, StorageError> {
-    let found = shared.db.get(shared.family(META), LEASE_CLOCK_KEY)?;
+fn stored_millis(shared: &Shared, key: &[u8]) -> Result<u64, StorageError> {
+    let found = shared.db.get(shared.family(META), key)?;
     found
         .map_or(Ok(0), |value| schema::decode_u64(&value))
         .map_err(|source| StorageError::Corrupt { what: "the lease clock", source })

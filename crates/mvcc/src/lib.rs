@@ -307,6 +307,8 @@ pub enum LeaseChange {
     Removed(i64),
     /// The lease clock advanced to this time, in milliseconds.
     Clock(u64),
+    /// The extra grace period changed to this many milliseconds.
+    ExtraGrace(u64),
 }
 
 /// The error of a failed read.

@@ -52,6 +52,8 @@ pub(super) const FORMAT_KEY: &[u8] = b"format";
 pub(super) const HEAD_KEY: &[u8] = b"head";
 /// Metadata key of the lease clock.
 pub(super) const LEASE_CLOCK_KEY: &[u8] = b"lease_clock";
+/// Metadata key of the extra grace period of leases.
+pub(super) const EXTRA_GRACE_KEY: &[u8] = b"extra_grace";
 /// Metadata key of the [copied bytes](crate::Store::copied_bytes); initially absent.
 pub(super) const COPIED_BYTES_KEY: &[u8] = b"copied_bytes";
 /// Metadata key of the [size of the current large values](crate::live_values); absent while it is zero.

@@ -113,11 +113,11 @@ impl Leader for Arc<FakeNode> {
     async fn tick(
         &self,
         term: u64,
-        clock: u64,
+        time: LeaseTime,
         expired: Vec<i64>,
         renewed: Vec<i64>,
     ) -> Result<(), ForwardError> {
-        self.propose(|| self.apply(term, clock, &expired, &renewed))
+        self.propose(|| self.apply(term, time.clock, &expired, &renewed))
     }
 
     async fn extend(&self, ids: Vec<i64>) -> Result<(), ForwardError> {

@@ -8,7 +8,7 @@ use kvorum_core::mutants::Mutant;
 use kvorum_mvcc::{DeleteLimit, Lease, LeaseMark, WriteSession};
 use twox_hash::XxHash3_64;
 
-use crate::store::lease_table::{expiry, extended_expiry, is_renewable, may_lack_renewal};
+use crate::store::lease_table::{LeaseTime, expiry, extended_expiry, is_renewable, may_lack_renewal};
 
 // These limits are part of the log's semantics; see `tests/agreement.rs`.
 
@@ -23,6 +23,10 @@ pub const KEYS_PER_REVOKE_STEP: usize = 100;
 pub const MAX_LEASES_EXPIRED: usize = 500;
 /// Minimum TTL in seconds. A shorter lease could expire during an election.
 pub(super) const MIN_LEASE_TTL: i64 = 2;
+
+fn lease_time(session: &WriteSession<'_>) -> Result<LeaseTime, StorageError> {
+    Ok(LeaseTime { clock: session.lease_clock()?, extra_grace: session.extra_grace()? })
+}
 
 pub(super) fn grant(
     session: &mut WriteSession<'_>,
@@ -40,7 +44,7 @@ pub(super) fn grant(
         }
         Principal::User { .. } | Principal::Operator | Principal::Anonymous => 0,
     };
-    let lease = Lease { owner, ..granted(id, ttl, session.lease_clock()?) };
+    let lease = Lease { owner, ..granted(id, ttl, lease_time(session)?.renewal_clock()) };
     if let Some(rejection) = session.add_lease(lease)? {
         return Ok(OutcomeResult::Rejected(rejection));
     }
@@ -48,7 +52,7 @@ pub(super) fn grant(
     Ok(OutcomeResult::LeaseGranted { id, ttl: lease.ttl })
 }
 
-/// Returns a new lease with a TTL of `ttl` seconds, granted at lease clock `clock`.
+/// Returns a new lease with a TTL of `ttl` seconds, granted at the renewal clock `clock`.
 pub fn granted(id: i64, ttl: i64, clock: u64) -> Lease {
     let ttl = ttl.max(MIN_LEASE_TTL);
     Lease { id, ttl, expires_at: expiry(clock, ttl), ending: false, mark: None, owner: 0 }
@@ -146,7 +150,7 @@ pub(super) fn renew(
     auth_store: &AuthStore,
     principal: &Principal,
 ) -> Result<OutcomeResult, StorageError> {
-    let clock = session.lease_clock()?;
+    let clock = lease_time(session)?.renewal_clock();
     let mut ttls = Vec::with_capacity(ids.len());
     for id in ids {
         let mut attached = |lease, from: &Bytes| session.first_lease_key(lease, from);
@@ -159,7 +163,7 @@ pub(super) fn renew(
     Ok(OutcomeResult::LeasesRenewed { ttls })
 }
 
-/// Renews the lease `id` at the lease clock `clock`. Returns its TTL in seconds, or zero if it has ended or is retired.
+/// Renews the lease `id` at the renewal clock `clock`. Returns its TTL in seconds, or zero if it has ended or is retired.
 fn restart_ttl(session: &mut WriteSession<'_>, id: i64, clock: u64) -> Result<i64, StorageError> {
     let Some(lease) = session.lease(id)?.filter(is_renewable) else { return Ok(0) };
     let expires_at = expiry(clock, lease.ttl).max(lease.expires_at);
@@ -173,12 +177,12 @@ fn restart_ttl(session: &mut WriteSession<'_>, id: i64, clock: u64) -> Result<i6
 /// Extends and marks those of the leases `ids` that are unmarked. Below [`FULL_EXTENSION_LEVEL`], only those that may
 /// lack a renewal which an earlier leader has acknowledged.
 pub(super) fn extend(session: &mut WriteSession<'_>, ids: &[i64]) -> Result<(), StorageError> {
-    let clock = session.lease_clock()?;
+    let time = lease_time(session)?;
     let extends_all = session.feature_level() >= FULL_EXTENSION_LEVEL;
     for id in ids {
         if let Some(lease) = session.lease(*id)?
-            && (extends_all || may_lack_renewal(&lease, clock))
-            && let Some(expires_at) = extended_expiry(&lease, clock)
+            && (extends_all || may_lack_renewal(&lease, time))
+            && let Some(expires_at) = extended_expiry(&lease, time)
         {
             session.set_lease(Lease { expires_at, mark: Some(LeaseMark::Extended), ..lease });
         }
@@ -186,7 +190,7 @@ pub(super) fn extend(session: &mut WriteSession<'_>, ids: &[i64]) -> Result<(), 
     Ok(())
 }
 
-/// Renews the leases in `renewed`, advances the lease clock monotonically, and revokes the leases in `expired` that have
+/// Renews the leases in `renewed`, advances the lease time monotonically to `time`, and revokes the leases in `expired` that have
 /// expired by it, up to the per-command limits. The leader proposes the rest again. A lease with many keys may be listed
 /// several times.
 ///
@@ -194,20 +198,23 @@ pub(super) fn extend(session: &mut WriteSession<'_>, ids: &[i64]) -> Result<(), 
 pub(super) fn tick(
     session: &mut WriteSession<'_>,
     renewed: &[i64],
-    clock: u64,
+    time: LeaseTime,
     expired: &[i64],
     max: DeleteLimit,
     is_deposed: bool,
 ) -> Result<(), StorageError> {
     // These renewals are acknowledged, so no permission is checked again.
-    let before = session.lease_clock()?;
+    let before = lease_time(session)?;
     for id in renewed {
-        restart_ttl(session, *id, before)?;
+        restart_ttl(session, *id, before.renewal_clock())?;
     }
 
-    let clock = clock.max(before);
-    if clock > before {
+    let LeaseTime { clock, extra_grace } = before.advanced_to(time);
+    if clock > before.clock {
         session.set_lease_clock(clock);
+    }
+    if extra_grace != before.extra_grace {
+        session.set_extra_grace(extra_grace);
     }
 
     // Do not delete lease keys while the data may be corrupt.

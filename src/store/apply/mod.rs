@@ -37,6 +37,7 @@ pub use self::members::{
 };
 pub(super) use self::members::{change_membership, clear_member_attributes};
 use crate::Membership;
+use crate::store::lease_table::LeaseTime;
 
 // These limits are part of the log's semantics; see `tests/agreement.rs`.
 
@@ -235,11 +236,12 @@ fn execute(
             extend(session, ids)?;
             OutcomeResult::Nothing
         }
-        Write::LeaseTick { term, clock, expired, renewed } => {
+        Write::LeaseTick { term, clock, expired, renewed, extra_grace } => {
             // A deposed leader's clock must never take effect.
             let is_deposed = *term != context.term;
             if !is_deposed || Mutant::DeposedLessor.is_active() {
-                tick(session, renewed, *clock, expired, removed, is_deposed)?;
+                let time = LeaseTime { clock: *clock, extra_grace: *extra_grace };
+                tick(session, renewed, time, expired, removed, is_deposed)?;
             }
             OutcomeResult::Nothing
         }

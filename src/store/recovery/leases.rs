@@ -9,11 +9,11 @@ use kvorum_core::error::StorageError;
 use kvorum_mvcc::{Lease, LeaseMark, Store, WriteSession};
 
 use super::force_new_cluster::LEASES_PER_BATCH;
-use crate::store::lease_table::expiry;
+use crate::store::lease_table::{LeaseTime, expiry};
 
 /// Resets every live lease to its full TTL, because no client could renew it meanwhile. A retired one stays retired.
 pub(super) fn restart_leases(store: &Store) -> Result<(), StorageError> {
-    let clock = store.lease_clock()?;
+    let clock = LeaseTime::load(store)?.renewal_clock();
     update_live_leases(store, |session, lease| {
         let mark = lease.mark.filter(|mark| *mark == LeaseMark::Retired);
         session.set_lease(Lease { expires_at: expiry(clock, lease.ttl), mark, ..lease });

@@ -367,7 +367,13 @@ fn only_few_small_single_key_writes_apply_inline() {
         Command::put("k", vec![0; 1 << 20]),
         Command::new(Write::Txn(Txn::from_op(Op::Range(RangeRequest::new(KeyRange::From(Bytes::new())))))),
         Command::new(Write::LeaseRevoke { id: 1 }),
-        Command::new(Write::LeaseTick { term: 1, clock: 1, expired: vec![1], renewed: Vec::new() }),
+        Command::new(Write::LeaseTick {
+            term: 1,
+            clock: 1,
+            expired: vec![1],
+            renewed: Vec::new(),
+            extra_grace: 0,
+        }),
     ];
     let few: Vec<_> = small.iter().map(|command| (normal(1, command), None)).collect();
     assert!(!is_large(&few));

@@ -52,7 +52,7 @@ fn lease_writes() -> Vec<Write> {
         Write::LeaseGrant { id: 23, ttl: 2 },
         put("leased", "value", 21),
         put("expired", "value", 23),
-        Write::LeaseTick { term: TERM, clock: 3_000, expired: vec![23], renewed: vec![21] },
+        Write::LeaseTick { term: TERM, clock: 3_000, expired: vec![23], renewed: vec![21], extra_grace: 0 },
         Write::LeaseExtend { ids: vec![22] },
         Write::LeaseRenew { ids: vec![21] },
     ]
@@ -204,8 +204,8 @@ async fn logins_keep_their_encoding() {
 }
 
 /// Applies `writes` to a new node.
-async fn node_after(writes: impl IntoIterator<Item = Write>) -> Node {
-    let proposals = writes.into_iter().map(|write| Payload::Normal(Command::new(write).encode()));
+async fn node_after(writes: &[Write]) -> Node {
+    let proposals = writes.iter().map(|write| Payload::Normal(Command::new(write.clone()).encode()));
     let payloads = [Payload::Membership(membership(0))].into_iter().chain(proposals);
     let node = Node::new();
     apply(&node.store, (0..).zip(payloads).map(|(index, payload)| Entry { log_id: log_id(index), payload }))
@@ -215,15 +215,26 @@ async fn node_after(writes: impl IntoIterator<Item = Write>) -> Node {
 
 #[tokio::test]
 async fn retired_lease_keeps_its_encoding_and_needs_the_second_level() {
-    let node = node_after([]).await;
+    let node = node_after(&[]).await;
     retire_leases(&node.store.mvcc()).unwrap();
     assert_eq!(node.store.mvcc().feature_level(), 1);
 
-    let node = node_after([Write::LeaseGrant { id: 21, ttl: 60 }]).await;
+    let node = node_after(&[Write::LeaseGrant { id: 21, ttl: 60 }]).await;
     retire_leases(&node.store.mvcc()).unwrap();
     assert_eq!(node.store.mvcc().feature_level(), 2);
     let leases = node.dump().remove("leases").unwrap();
     assert_encoding("retired-lease", 2, leases.into_iter().flat_map(<[Vec<u8>; 2]>::from));
+}
+
+#[tokio::test]
+async fn extra_grace_keeps_its_encoding() {
+    let tick =
+        Write::LeaseTick { term: TERM, clock: 500, expired: vec![], renewed: vec![21], extra_grace: 1_200 };
+    assert_encoding("extra-grace-tick", 2, [Command::new(tick.clone()).encode().as_bytes()]);
+
+    let node = node_after(&[Write::FeatureLevel { term: TERM, level: 2 }, tick]).await;
+    let stored = node.dump().remove("meta").unwrap().into_iter().filter(|(key, _)| key == b"extra_grace");
+    assert_encoding("extra-grace", 2, stored.flat_map(<[Vec<u8>; 2]>::from));
 }
 
 #[test]

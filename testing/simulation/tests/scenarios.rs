@@ -106,8 +106,12 @@ fn no_fault_loses_a_deferred_renewal() {
         json!({"apply_stall": [[1], 3_000]}),
         pauses(&[1], 2_500, 1, false),
         rejected_tick(),
+        // The grace period grows, shrinks, and passes to the next leader.
+        json!({"fault": {"all_fsync": 300}}),
+        json!({"fault": {"all_fsync": 1}, "fsync_ms": 300}),
+        json!({"fault": {"kill_leaders": [3, 4_000]}, "fsync_ms": 200, "seconds": 30}),
     ] {
-        scenario["seconds"] = 20.into();
+        scenario["seconds"] = scenario["seconds"].as_u64().unwrap_or(20).into();
         let expected = json!({"early_expiries": 0, "invisible_renewals": 0});
         let observed = assert_observed(&with_lapsing_leases(scenario), &expected);
         assert!(observed["lapsed_leases"].as_u64() > Some(300), "{observed}");
@@ -133,6 +137,14 @@ fn repeated_failovers_extend_a_lease_only_once() {
     // The TTL, two grace periods, and what a dozen elections take.
     let scenario = with_lapsing_leases(json!({"fault": {"kill_leaders": [12, 2_000]}, "seconds": 30}));
     assert_at_most(&scenario, &[("early_expiries", 0), ("overrun_ms", 13_500)]);
+}
+
+#[test]
+fn leases_keep_time_on_slow_disks() {
+    for fsync_ms in [100, 300] {
+        let scenario = with_lapsing_leases(json!({"fsync_ms": fsync_ms, "seconds": 40}));
+        assert_at_most(&scenario, &[("early_expiries", 0), ("overrun_ms", 5_000), ("lost_leases", 0)]);
+    }
 }
 
 #[test]

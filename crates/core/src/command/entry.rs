@@ -255,7 +255,7 @@ mod tests {
     #[test]
     fn lease_tick_is_small_unless_it_expires_a_lease() {
         let tick = |expired, renewed| {
-            Command::new(Write::LeaseTick { term: 1, clock: 2, expired, renewed }).encode()
+            Command::new(Write::LeaseTick { term: 1, clock: 2, expired, renewed, extra_grace: 0 }).encode()
         };
         assert_eq!(tick(vec![], vec![]).small_writes(), Some(1));
         assert_eq!(tick(vec![], vec![7, 8, 9]).small_writes(), Some(3));

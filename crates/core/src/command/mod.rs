@@ -48,6 +48,8 @@ pub const STORED_LOGINS_LEVEL: u8 = 2;
 pub const RETIRED_LEASES_LEVEL: u8 = 2;
 /// The feature level from which a new leader extends every unmarked lease.
 pub const FULL_EXTENSION_LEVEL: u8 = 2;
+/// The feature level from which a tick can lengthen the grace period of leases.
+pub const EXTRA_GRACE_LEVEL: u8 = 2;
 
 /// Precedes a command's space limit, in the place of the write's tag.
 const SPACE_LIMIT_TAG: u8 = 0x80;
@@ -123,6 +125,8 @@ pub enum Write {
         expired: Vec<i64>,
         /// Leases whose renewals the leader has already authorized and acknowledged.
         renewed: Vec<i64>,
+        /// Milliseconds to add to the grace period of later grants and renewals, while commits are slow.
+        extra_grace: u64,
     },
     /// Extends leases at the start of a term, because an earlier leader may have acknowledged their renewals
     /// without logging them. It marks them, so that no leader extends them again before their next renewal.
@@ -331,6 +335,8 @@ impl Write {
                 | Self::Auth(AuthChange::RotatePassword { .. } | AuthChange::DropOldPassword { .. })
         ) {
             STORED_LOGINS_LEVEL
+        } else if matches!(self, Self::LeaseTick { extra_grace: 1.., .. }) {
+            EXTRA_GRACE_LEVEL
         } else {
             FIRST_FEATURE_LEVEL
         };
@@ -469,8 +475,10 @@ impl Encode for Write {
             Self::LeaseGrant { id, ttl } => out.field(&WriteTag::LeaseGrant).field(id).field(ttl),
             Self::LeaseRevoke { id } => out.field(&WriteTag::LeaseRevoke).field(id),
             Self::LeaseRenew { ids } => out.field(&WriteTag::LeaseRenew).list(ids),
-            Self::LeaseTick { term, clock, expired, renewed } => {
-                out.field(&WriteTag::LeaseTick).field(term).field(clock).list(expired).list(renewed)
+            Self::LeaseTick { term, clock, expired, renewed, extra_grace } => {
+                let out =
+                    out.field(&WriteTag::LeaseTick).field(term).field(clock).list(expired).list(renewed);
+                if *extra_grace == 0 { out } else { out.field(extra_grace) }
             }
             Self::LeaseExtend { ids } => out.field(&WriteTag::LeaseExtend).list(ids),
             Self::Alarm { kind, member, raised } => {
@@ -581,6 +589,7 @@ fn read_write(r: &mut Reader) -> Result<Write, DecodeError> {
             expired: r.list("leases", |r| r.i64("lease"))?,
             // In the earlier layout of format 1, a tick ends here.
             renewed: if r.remaining() == 0 { Vec::new() } else { r.list("leases", |r| r.i64("lease"))? },
+            extra_grace: if r.remaining() == 0 { 0 } else { r.u64("extra grace")? },
         },
         WriteTag::LeaseExtend => Write::LeaseExtend { ids: r.list("leases", |r| r.i64("lease"))? },
         WriteTag::Alarm => Write::Alarm {

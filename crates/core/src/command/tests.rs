@@ -160,8 +160,9 @@ fn commands() -> impl Strategy<Value = Command> {
         1 => any::<(i64, i64)>().prop_map(|(id, ttl)| Write::LeaseGrant { id, ttl }),
         1 => any::<i64>().prop_map(|id| Write::LeaseRevoke { id }),
         1 => any::<Vec<i64>>().prop_map(|ids| Write::LeaseRenew { ids }),
-        1 => any::<(u64, u64, Vec<i64>, Vec<i64>)>()
-            .prop_map(|(term, clock, expired, renewed)| Write::LeaseTick { term, clock, expired, renewed }),
+        1 => (any::<(u64, u64, Vec<i64>, Vec<i64>)>(), prop_oneof![Just(0), any::<u64>()]).prop_map(
+            |((term, clock, expired, renewed), extra_grace)| Write::LeaseTick { term, clock, expired, renewed, extra_grace }
+        ),
         1 => any::<Vec<i64>>().prop_map(|ids| Write::LeaseExtend { ids }),
         1 => (alarm_kinds(), any::<u64>(), any::<bool>())
             .prop_map(|(kind, member, raised)| Write::Alarm { kind, member, raised }),
@@ -307,9 +308,11 @@ proptest! {
 
     #[test]
     fn write_kinds_keep_their_feature_level(command in commands()) {
+        let has_extra_grace = matches!(command.write, Write::LeaseTick { extra_grace: 1.., .. });
         let proposal = Command { space_limit: None, ..Command::new(command.write) }.encode();
         // The tag follows the level, the principal and two absent options.
         let level = match proposal.as_bytes()[4..] {
+            [8, ..] if has_extra_grace => 2,
             [12, 13..=255, ..] => 2,
             [1..=17, ..] => 1,
             // A release at a lower level would reject a new kind of write that newer members apply.
@@ -378,7 +381,8 @@ fn command_starts_with_required_feature_level() {
 fn tick_of_earlier_layout_expires_its_leases() {
     let (term, clock, lease) = (3_u64.to_le_bytes(), 2_500_u64.to_le_bytes(), 7_i64.to_le_bytes());
     let written = [[1, 0, 0, 0, 8].as_slice(), &term, &clock, &[1, 0, 0, 0], &lease].concat();
-    let tick = Write::LeaseTick { term: 3, clock: 2_500, expired: vec![7], renewed: Vec::new() };
+    let tick =
+        Write::LeaseTick { term: 3, clock: 2_500, expired: vec![7], renewed: Vec::new(), extra_grace: 0 };
     assert_eq!(Proposal::from_bytes(written.into()).decode().map(|command| command.write), Ok(tick));
 }
 

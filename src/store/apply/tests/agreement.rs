@@ -68,7 +68,7 @@ fn put_with_lease(number: usize, lease: i64) -> Command {
 }
 
 fn tick(clock: u64, expired: Vec<i64>) -> Command {
-    Command::new(Write::LeaseTick { term: TERM, clock, expired, renewed: Vec::new() })
+    Command::new(Write::LeaseTick { term: TERM, clock, expired, renewed: Vec::new(), extra_grace: 0 })
 }
 
 #[test]

@@ -144,8 +144,15 @@ fn corrupt_alarm_rejects_all_changes() {
         assert_eq!(machine.run(&command), outcome(2, corrupt(2)), "{command:?}");
     }
     // The lease clock advances, but no lease expires.
-    let tick =
-        |clock| Command::new(Write::LeaseTick { term: TERM, clock, expired: vec![7], renewed: Vec::new() });
+    let tick = |clock| {
+        Command::new(Write::LeaseTick {
+            term: TERM,
+            clock,
+            expired: vec![7],
+            renewed: Vec::new(),
+            extra_grace: 0,
+        })
+    };
     machine.run(&tick(200_000));
     assert_eq!(machine.mvcc().lease_clock().unwrap(), 200_000);
     assert!(machine.mvcc().lease(7).unwrap().is_some());

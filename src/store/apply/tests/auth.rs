@@ -89,7 +89,13 @@ fn each_renewal_is_authorized_against_the_keys_of_its_lease() {
         run(Write::Put { key: key.into(), value: "v".into(), lease: id }, Principal::Operator);
     }
     run(
-        Write::LeaseTick { term: TERM, clock: 1_000, expired: Vec::new(), renewed: Vec::new() },
+        Write::LeaseTick {
+            term: TERM,
+            clock: 1_000,
+            expired: Vec::new(),
+            renewed: Vec::new(),
+            extra_grace: 0,
+        },
         Principal::Anonymous,
     );
     let renew = |principal| run(Write::LeaseRenew { ids: vec![2, 1, 3] }, principal);
@@ -102,7 +108,7 @@ fn each_renewal_is_authorized_against_the_keys_of_its_lease() {
 
     // The leader has authorized and acknowledged those in a tick.
     run(
-        Write::LeaseTick { term: TERM, clock: 2_000, expired: Vec::new(), renewed: vec![2] },
+        Write::LeaseTick { term: TERM, clock: 2_000, expired: Vec::new(), renewed: vec![2], extra_grace: 0 },
         Principal::Anonymous,
     );
     assert_eq!(expires_at(2), expires_at(1));
@@ -215,7 +221,13 @@ fn each_revision_of_a_batch_records_its_own_author() {
         (Write::LeaseRevoke { id: 1 }, by("root")),
         (attach(2), Principal::Operator),
         (
-            Write::LeaseTick { term: TERM, clock: 1 << 40, expired: vec![2], renewed: Vec::new() },
+            Write::LeaseTick {
+                term: TERM,
+                clock: 1 << 40,
+                expired: vec![2],
+                renewed: Vec::new(),
+                extra_grace: 0,
+            },
             Principal::Anonymous,
         ),
         (Write::Auth(AuthChange::Disable), by("root")),

@@ -25,7 +25,8 @@ fn renew(machine: &Machine, ids: &[i64]) -> OutcomeResult {
 }
 
 fn tick(machine: &Machine, term: u64, clock: u64, expired: &[i64]) {
-    let write = Write::LeaseTick { term, clock, expired: expired.to_vec(), renewed: Vec::new() };
+    let write =
+        Write::LeaseTick { term, clock, expired: expired.to_vec(), renewed: Vec::new(), extra_grace: 0 };
     assert_eq!(machine.run(&Command::new(write)).result, OutcomeResult::Nothing);
 }
 
@@ -223,7 +224,8 @@ fn tick_renews_leases_at_the_previous_time_and_only_in_its_term() {
     grant(&machine, 7, 2);
     tick(&machine, TERM, 1_000, &[]);
     let renewing_tick = |term| {
-        let write = Write::LeaseTick { term, clock: 2_500, expired: vec![7], renewed: vec![7, 8] };
+        let write =
+            Write::LeaseTick { term, clock: 2_500, expired: vec![7], renewed: vec![7, 8], extra_grace: 0 };
         machine.run(&Command::new(write));
         lease(&machine, 7).map(|lease| lease.expires_at)
     };
@@ -276,6 +278,36 @@ fn extension_covers_late_and_long_leases_from_the_second_level() {
 }
 
 #[test]
+fn extra_grace_applies_to_later_grants_and_renewals_and_only_runs_out() {
+    let machine = Machine::new();
+    machine.run(&Command::new(Write::FeatureLevel { term: TERM, level: 2 }));
+    let slow_tick = |clock, extra_grace, renewed: &[i64]| {
+        let renewed = renewed.to_vec();
+        machine.run(&Command::new(Write::LeaseTick {
+            term: TERM,
+            clock,
+            expired: vec![],
+            renewed,
+            extra_grace,
+        }));
+    };
+    let expires_at = |id| lease(&machine, id).unwrap().expires_at;
+
+    grant(&machine, 1, 10);
+    slow_tick(400, 1_500, &[1]);
+    grant(&machine, 2, 10);
+    assert_eq!([1, 2].map(expires_at), [expiry(0, 10), expiry(1_900, 10)]);
+
+    slow_tick(1_000, 0, &[]);
+    renew(&machine, &[1]);
+    assert_eq!((expires_at(1), machine.mvcc().extra_grace().unwrap()), (expiry(1_900, 10), 900));
+
+    slow_tick(2_200, 0, &[]);
+    renew(&machine, &[1]);
+    assert_eq!((expires_at(1), machine.mvcc().extra_grace().unwrap()), (expiry(2_200, 10), 0));
+}
+
+#[test]
 fn lease_clock_is_monotonic_and_ignores_other_terms() {
     let machine = Machine::new();
     grant(&machine, 7, 2);
@@ -293,7 +325,13 @@ fn lease_commands_see_earlier_commands_in_batch() {
     let machine = Machine::new();
     let put = |key: &'static str, lease| Write::Put { key: key.into(), value: Bytes::new(), lease };
     let proposals: Vec<_> = [
-        Write::LeaseTick { term: TERM, clock: 10_000, expired: Vec::new(), renewed: Vec::new() },
+        Write::LeaseTick {
+            term: TERM,
+            clock: 10_000,
+            expired: Vec::new(),
+            renewed: Vec::new(),
+            extra_grace: 0,
+        },
         Write::LeaseGrant { id: 7, ttl: 5 },
         put("a", 7),
         put("b", 7),

@@ -185,6 +185,7 @@ fn lease_expiry_frees_quota() {
         clock: 100_000,
         expired: vec![LEASE],
         renewed: Vec::new(),
+        extra_grace: 0,
     }));
     assert_eq!(machine.put("a/2", "2").result, set(true, 1));
 }

@@ -68,8 +68,13 @@ fn lease_that_does_not_fit_is_deleted_as_far_as_there_is_space() {
         (machine.mvcc().lease(id).unwrap().map(|lease| lease.ending), keys)
     };
     let tick = |keys: u64, expired: &[i64]| {
-        let tick =
-            Write::LeaseTick { term: TERM, clock: 9_000, expired: expired.to_vec(), renewed: Vec::new() };
+        let tick = Write::LeaseTick {
+            term: TERM,
+            clock: 9_000,
+            expired: expired.to_vec(),
+            renewed: Vec::new(),
+            extra_grace: 0,
+        };
         assert_eq!(machine.run(&limited(keys * KEY_BYTES, tick)).result, OutcomeResult::Nothing);
     };
     let revoke = |limit, id| machine.run(&limited(limit, Write::LeaseRevoke { id })).result;
