@@ -15,7 +15,9 @@ mod clock;
 mod deferred;
 mod extra_grace;
 mod lessor;
+mod stalled_leader;
 
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -33,6 +35,7 @@ use self::deferral::Deferral;
 use self::deferred::DeferredRenewals;
 use self::lessor::{Leader, SpaceFor};
 use self::renewals::{LeaseRenewed, Renew, Renewals};
+use self::stalled_leader::unless_stalled;
 use crate::admission::overload::OverloadReporter;
 use crate::admission::stages::StageTimer;
 use crate::consensus::Consensus;
@@ -90,8 +93,8 @@ impl Leases {
     /// Renews the lease `id` for `principal`.
     ///
     /// # Errors
-    /// [`Error::Overloaded`] if too many renewals are queued, or the proposal's error if no leader commits it
-    /// in time.
+    /// [`Error::Overloaded`] if too many renewals are queued, [`Error::Unavailable`] if this node is a stalled leader, or
+    /// the proposal's error if no leader commits it in time.
     pub(crate) async fn renew(
         &self,
         id: i64,
@@ -99,13 +102,16 @@ impl Leases {
         caller: FlowKey,
     ) -> Result<LeaseRenewed, Error> {
         let principal = principal.for_level(self.node.feature_level());
-        if let Some(renewed) =
-            self.renew_by_read_index(&[id], &principal).await.and_then(|mut renewed| renewed.pop())
-        {
-            return Ok(renewed);
-        }
-        self.expedite_if_late(&[id]);
-        self.renewals.renew(id, principal, caller).await
+        let renewing = async {
+            if let Some(renewed) =
+                self.renew_by_read_index(&[id], &principal).await.and_then(|mut renewed| renewed.pop())
+            {
+                return Ok(renewed);
+            }
+            self.expedite_if_late(&[id]);
+            self.renewals.renew(id, principal, caller).await
+        };
+        unless_stalled(&self.consensus, pin!(renewing)).await?
     }
 
     /// Renews the leases `ids` and returns the results in the same order. Unlike [`Self::renew`], waits when
@@ -117,11 +123,15 @@ impl Leases {
         caller: FlowKey,
     ) -> Vec<Result<LeaseRenewed, Error>> {
         let principal = principal.for_level(self.node.feature_level());
-        if let Some(renewed) = self.renew_by_read_index(ids, &principal).await {
-            return renewed.into_iter().map(Ok).collect();
-        }
-        self.expedite_if_late(ids);
-        self.renewals.renew_all(ids, principal, caller).await
+        let renewing = async {
+            if let Some(renewed) = self.renew_by_read_index(ids, &principal).await {
+                return renewed.into_iter().map(Ok).collect();
+            }
+            self.expedite_if_late(ids);
+            self.renewals.renew_all(ids, principal, caller).await
+        };
+        let renewed = unless_stalled(&self.consensus, pin!(renewing)).await;
+        renewed.unwrap_or_else(|error| vec![Err(error); ids.len()])
     }
 
     /// Skips the batching interval if the first of `ids` has less than a third of its TTL left. Its client is

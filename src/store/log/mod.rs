@@ -171,6 +171,11 @@ impl RocksLogStore {
         self.shared.tail.lock().vote_saved.clone()
     }
 
+    /// Returns whether a new vote is waiting for its fsync. Raft does nothing else meanwhile.
+    pub fn is_saving_vote(&self) -> bool {
+        self.shared.tail.lock().is_saving_vote
+    }
+
     /// Returns the last log id that this node knows to be committed. After a restart, the state may have
     /// applied more.
     pub fn committed(&self) -> Option<LogId> {
@@ -390,7 +395,10 @@ impl RaftLogStorage<TypeConfig> for RocksLogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        Ok(self.save_vote_durably(*vote).await?)
+        self.shared.tail.lock().is_saving_vote = true;
+        let saved = self.save_vote_durably(*vote).await;
+        self.shared.tail.lock().is_saving_vote = false;
+        Ok(saved?)
     }
 
     /// Stores the log id in memory; it is written with the next batch.

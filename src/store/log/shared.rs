@@ -39,6 +39,8 @@ pub(in crate::store) struct Tail {
     pub(super) vote: Option<Vote>,
     /// When saving that vote started and ended; `None` if it was loaded at startup.
     pub(super) vote_saved: Option<Range<Instant>>,
+    /// Whether a later vote is waiting for its fsync.
+    pub(super) is_saving_vote: bool,
     /// Sequence number of the last request.
     pub(super) seq: u64,
     /// Incremented whenever entries are removed, so that a concurrent read can detect it.
@@ -93,6 +95,7 @@ impl Shared {
             committed,
             vote,
             vote_saved: None,
+            is_saving_vote: false,
             seq: 0,
             removals: 0,
         };

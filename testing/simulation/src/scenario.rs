@@ -253,6 +253,8 @@ pub(crate) struct Observed {
     read_ms: Option<u128>,
     /// The median latency of the renewals that started then.
     renewal_ms: Option<u128>,
+    /// The longest time that a renewal took to fail at the node that led; absent if none did.
+    failed_renewal_ms: Option<u128>,
     /// Number of puts that failed, at any node.
     failed_writes: usize,
     /// Number of reads that failed.
@@ -316,12 +318,19 @@ struct Success {
     end: Instant,
 }
 
+/// A request that failed.
+struct Failure {
+    node: NodeId,
+    request: Request,
+    latency: Duration,
+}
+
 /// Clients that stay with their node, send requests at a fixed rate, and never retry.
 #[derive(Clone)]
 struct Clients {
     cluster: Rc<Cluster>,
     successes: Rc<RefCell<Vec<Success>>>,
-    failures: Rc<RefCell<Vec<(NodeId, Request)>>>,
+    failures: Rc<RefCell<Vec<Failure>>>,
 }
 
 impl Clients {
@@ -341,7 +350,7 @@ impl Clients {
                             end: Instant::now(),
                         });
                     } else {
-                        this.failures.borrow_mut().push((node, request));
+                        this.failures.borrow_mut().push(Failure { node, request, latency: start.elapsed() });
                     }
                 });
                 sleep(request.interval()).await;
@@ -368,6 +377,11 @@ impl Clients {
         let is_slow =
             |it: &&Success| (it.node, it.request) == (node, Request::Put) && it.end - it.start > SLOW_PUT;
         self.successes.borrow().iter().filter(is_slow).count()
+    }
+
+    fn slowest_failed_renewal(&self, node: NodeId) -> Option<Duration> {
+        let is_renewal = |it: &&Failure| it.node == node && matches!(it.request, Request::Renew(_));
+        self.failures.borrow().iter().filter(is_renewal).map(|it| it.latency).max()
     }
 
     /// Returns the longest time since `begin` in which one of `nodes` completed no `request`.
@@ -681,7 +695,7 @@ impl Scenario {
             followers.contains(node)
                 && cluster.core(*node).is_none_or(|it| it.state_machine.leases().get(*id).is_none())
         };
-        let is_failed_read = |(node, request): &&_| followers.contains(node) && *request == Request::Read;
+        let is_failed_read = |it: &&Failure| followers.contains(&it.node) && it.request == Request::Read;
         let latency =
             |kind| clients.latency(&followers, kind, begin + RECOVERY_TIME).map(|it| it.as_millis());
         let statuses: Vec<_> =
@@ -706,7 +720,8 @@ impl Scenario {
             slow_former_leader_puts: clients.slow_puts(leader),
             read_ms: latency(Request::Read),
             renewal_ms: latency(Request::Renew(0)),
-            failed_writes: clients.failures.borrow().iter().filter(|(_, it)| *it == Request::Put).count(),
+            failed_renewal_ms: clients.slowest_failed_renewal(leader).map(|it| it.as_millis()),
+            failed_writes: clients.failures.borrow().iter().filter(|it| it.request == Request::Put).count(),
             failed_reads: clients.failures.borrow().iter().filter(is_failed_read).count(),
             canceled_watches: cancellations.borrow().len(),
             cancellation_ms: cancellations.borrow().last().map(|at| (*at - begin).as_millis()),

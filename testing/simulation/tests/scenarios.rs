@@ -76,6 +76,18 @@ fn renewal_waits_for_no_fsync() {
     assert_at_most(&json!({"fsync_ms": 500}), &[("renewal_ms", 49), ("lost_leases", 0)]);
 }
 
+#[test]
+fn renewal_fails_quickly_on_a_stalled_leader_but_not_on_equally_slow_disks() {
+    // The renewals of the longer lease are always logged.
+    for lease_ttl in [10, 3_600] {
+        let stalled = json!({"fault": {"leader_fsync": 100_000}, "lease_ttl": lease_ttl});
+        assert_at_most(&stalled, &[("failed_renewal_ms", 1_000), ("lost_leases", 0)]);
+
+        let slow = json!({"fault": {"all_fsync": 1_000}, "lease_ttl": lease_ttl});
+        assert_observed(&slow, &json!({"failed_renewal_ms": null, "lost_leases": 0}));
+    }
+}
+
 /// Returns `scenario` with clients that renew once and then let their leases expire.
 fn with_lapsing_leases(mut scenario: Value) -> Value {
     scenario["lapsing_leases"] = true.into();
