@@ -1,7 +1,8 @@
 //! Fails the renewals that wait on a leader whose disk has stalled, so that their clients move on in time.
 //!
 //! The other voters replace such a leader, but it cannot persist its successor's vote. So it still calls itself the leader,
-//! and would hold each renewal until the request timeout. A slow disk alone fails nothing, because the others may be no faster.
+//! and would hold each renewal until the request timeout. A leader that still has its quorum fails nothing, however slow
+//! its disk is, because the others may be no faster.
 
 use std::time::Duration;
 

@@ -35,7 +35,8 @@ would be lost, and verifies the hashes of what it reads.
 
 The command works offline and contacts no cluster. Afterwards, start the node with its usual
 configuration, and the others on empty data directories. The revision is bumped far above all
-previous ones, so that clients that remember a later revision resynchronize.
+previous ones, so that clients that remember a later revision resynchronize. Leases run out their
+TTL and cannot be renewed, so that the holders of lost locks step down.
 
 With --keep-revisions, revisions are preserved, for a cluster that mirrors the etcd that the
 snapshot came from: see `kvorum migrate`.
