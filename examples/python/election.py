@@ -12,9 +12,8 @@ NAME = sys.argv[1]
 PREFIX = sys.argv[2] if len(sys.argv) == 3 else "election/scheduler"
 
 
-def campaign(lease):
+def campaign(lease, key):
     """Join the queue, as etcd's clients do. Return the fencing token if this lease's key is the oldest."""
-    key = f"{PREFIX}/{lease.id:x}"
     oldest = {"get": {"prefix": f"{PREFIX}/", "sort_by": "create_revision", "limit": 1}}
     txn = {
         "compare": [{"key": key, "target": "create_revision", "relation": "=", "number": 0}],
@@ -36,10 +35,12 @@ def lead(lease, token):
 
 
 def run(lease):
+    key = f"{PREFIX}/{lease.id:x}"
     while lease.alive():
         with contextlib.suppress(kvorum.Unavailable):
-            token = campaign(lease)
+            token = campaign(lease, key)
             if token and lease.alive():
+                lease.end_with_key(key, token)
                 return lead(lease, token)
         time.sleep(1)
 

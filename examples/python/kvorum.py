@@ -129,8 +129,26 @@ class Lease:
             except Rejected:
                 self._ended.set()
 
+    def end_with_key(self, key, create_revision):
+        """End the lease when this key is deleted."""
+        # The watch is prompt, and the reads go on while it is stuck on a frozen node.
+        for watches in True, False:
+            threading.Thread(target=self._check_key, args=(key, create_revision, watches), daemon=True).start()
+
+    def _check_key(self, key, create_revision, watches):
+        while self.alive():
+            # An error is no loss: the renewals decide how long to go on without the cluster.
+            with contextlib.suppress(Unavailable, Rejected):
+                page = request("GET", "/v1/kv", params={"prefix": key})
+                if all(item["create_revision"] != create_revision for item in page["items"]):
+                    self._ended.set()
+                elif watches:
+                    next(watch(key, page["revision"]))
+                    continue
+            self._ended.wait(1)
+
     def alive(self):
-        """Return whether the lease cannot have expired yet."""
+        """Return whether the lease has not been ended, and cannot have expired yet."""
         return not self._ended.is_set() and time.monotonic() < self._deadline
 
     def wait_until_lost(self):

@@ -24,7 +24,7 @@ async fn main() -> Exit {
     }
 }
 
-/// Waits for its turn, and leads until the session is lost.
+/// Waits for its turn, and leads until its key or its lease is lost.
 async fn lead(session: &Session, name: &str) -> Error {
     let won = match session.elect("election/scheduler", name.to_owned()).await {
         Ok(won) => won,
@@ -33,8 +33,8 @@ async fn lead(session: &Session, name: &str) -> Error {
     let _term = Term(name);
     // Send the token with everything that the leader does. A paused process does not know that it has been replaced.
     println!("{name} leads with token {}", won.revision);
-    // Replace this with your own work, and stop it when the session is lost.
-    session.lost().await
+    // Replace this with your own work, and stop it when the leadership is lost.
+    session.ownership_lost(&won).await.into()
 }
 
 /// Stops the leader's work when dropped, also on a signal.

@@ -7,8 +7,7 @@ const [name, prefix = "election/scheduler"] = process.argv.slice(2);
 if (!name) throw new Error("usage: election.ts NAME [PREFIX]");
 
 /** Joins the queue, as etcd's clients do. Returns the fencing token if this lease's key is the oldest. */
-async function campaign(lease: Lease): Promise<number | undefined> {
-  const key = `${prefix}/${lease.id.toString(16)}`;
+async function campaign(lease: Lease, key: string): Promise<number | undefined> {
   const oldest = { get: { prefix: `${prefix}/`, sort_by: "create_revision", limit: 1 } };
   const txn = JSON.stringify({
     compare: [{ key, target: "create_revision", relation: "=", number: 0 }],
@@ -29,11 +28,15 @@ async function lead(lease: Lease, token: number) {
 }
 
 await withLeases(async (lease) => {
+  const key = `${prefix}/${lease.id.toString(16)}`;
   while (lease.alive) {
-    const token = await campaign(lease).catch((error) => {
+    const token = await campaign(lease, key).catch((error) => {
       if (!(error instanceof Unavailable)) throw error;
     });
-    if (token && lease.alive) return lead(lease, token);
+    if (token && lease.alive) {
+      lease.endWithKey(key, token);
+      return lead(lease, token);
+    }
     await sleep(1_000);
   }
 });

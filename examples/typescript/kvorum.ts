@@ -125,6 +125,29 @@ export class Lease {
     this.#ended.abort();
   }
 
+  /** Ends the lease when this key is deleted. */
+  endWithKey(key: string, createRevision: number) {
+    // The watch is prompt, and the reads go on while it is stuck on a frozen node.
+    for (const watches of [true, false]) void this.#checkKey(key, createRevision, watches);
+  }
+
+  async #checkKey(key: string, createRevision: number, watches: boolean) {
+    const path = `/v1/kv?${new URLSearchParams({ prefix: key })}`;
+    while (this.alive) {
+      try {
+        const page = await request<{ revision: number; items: Item[] }>("GET", path);
+        if (page.items.every((item) => item.create_revision !== createRevision)) return this.end();
+        if (watches) {
+          for await (const _ of watch(key, page.revision)) break;
+          continue;
+        }
+      } catch {
+        // An error is no loss: the renewals decide how long to go on without the cluster.
+      }
+      await sleep(1_000);
+    }
+  }
+
   // The cluster restarts the TTL after the request was sent, however late its response arrives.
   #extend(sent: number) {
     this.#deadline = sent + TTL_MS;

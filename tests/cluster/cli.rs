@@ -40,7 +40,7 @@ impl Cli {
     }
 
     /// Spawns a long-running command.
-    fn start(&self, args: &[&str]) -> RunningCommand {
+    pub(crate) fn start(&self, args: &[&str]) -> RunningCommand {
         let mut child = self.command(args).spawn().unwrap();
         let stdout = BufReader::new(child.stdout.take().unwrap()).lines();
         RunningCommand { child, stdout }
@@ -72,29 +72,29 @@ impl Cli {
 }
 
 /// A running command and its stdout.
-struct RunningCommand {
+pub(crate) struct RunningCommand {
     child: Child,
     stdout: Lines<BufReader<ChildStdout>>,
 }
 
 impl RunningCommand {
     /// Returns the next line of output, or `None` at EOF.
-    async fn next_line(&mut self) -> Option<String> {
+    pub(crate) async fn next_line(&mut self) -> Option<String> {
         tokio::time::timeout(WAIT_TIMEOUT, self.stdout.next_line()).await.expect("a line is printed").unwrap()
     }
 
-    async fn line(&mut self) -> String {
+    pub(crate) async fn line(&mut self) -> String {
         self.next_line().await.expect("the command prints another line")
     }
 
     /// Sends a signal. The child has not been reaped, so its PID cannot have been reused.
-    fn signal(&self, name: &str) {
+    pub(crate) fn signal(&self, name: &str) {
         let kill = format!("kill -{name} {}", self.child.id().unwrap());
         assert!(std::process::Command::new("sh").arg("-c").arg(kill).status().unwrap().success());
     }
 
     /// Waits for the command to exit and returns its exit code.
-    async fn exit_code(&mut self) -> Option<i32> {
+    pub(crate) async fn exit_code(&mut self) -> Option<i32> {
         tokio::time::timeout(WAIT_TIMEOUT, self.child.wait())
             .await
             .expect("the command exits")
@@ -182,7 +182,7 @@ async fn count(cluster: &TestCluster, prefix: &str) -> i64 {
     cluster.http.get(cluster.addr(1), &path).await.ok().json()["count"].as_i64().unwrap()
 }
 
-async fn wait_for_count(cluster: &TestCluster, prefix: &str, expected: i64) {
+pub(crate) async fn wait_for_count(cluster: &TestCluster, prefix: &str, expected: i64) {
     eventually("the queue has the expected length", async || match count(cluster, prefix).await {
         found if found == expected => Ok(()),
         found => Err(found.to_string()),

@@ -1,6 +1,8 @@
 //! Tests etcd's lock and election services: ownership passes in FIFO order, whatever happens to holders and
 //! waiters.
 
+mod holders;
+
 use std::time::{Duration, Instant};
 
 use base64::Engine as _;

@@ -238,6 +238,15 @@ recovers_lost_lease() {
     each revoke_registration stopped && each registers_again stopped
 }
 
+leads_again() {
+    until_true "$1-$2 has stepped down and leads again" has_lines "$1" "$2" 3 && leads "$1" "$2"
+}
+
+# The leases stay valid, so only the keys show the loss.
+steps_down_without_key() {
+    api /v1/txn --data '{"then":[{"delete":{"prefix":"election/"}}]}' && each leads_again second
+}
+
 # The keys must be gone as soon as the programs are.
 revokes_on_exit() {
     each stop stopped TERM && is_absent services/ && each stop second TERM && is_absent election/ &&
@@ -320,6 +329,7 @@ part 'the configuration follows a transaction' follows_changes
 part 'watches, elections and registrations survive a leader failover' survives_failover
 part 'a killed holder is replaced, and a killed service disappears' replaces_dead_programs
 part 'a service registers again after losing its lease' recovers_lost_lease
+part 'a leader steps down when its key is deleted' steps_down_without_key
 part 'SIGTERM revokes the leases' revokes_on_exit
 part 'candidates in different languages exclude each other' share_election
 part 'the configuration leaves a frozen node, and reloads after a compaction' leaves_frozen_node

@@ -302,9 +302,7 @@ fn hint_for(error: &Error) -> Option<&'static str> {
         Error::Timeout { .. } => "increase --timeout",
         Error::OutcomeUnknown { .. } => "check whether the write was applied before retrying",
         Error::Api { code, .. } => hint_for_code(code)?,
-        Error::LeaseLost { .. } => {
-            "another client may hold it by now; see `kvorum status`, and increase --ttl"
-        }
+        Error::LeaseLost { .. } => "another client may hold it by now",
         Error::BatchStopped { .. } | Error::Protocol { .. } => {
             "check --endpoints: is another service or a proxy listening there?"
         }

@@ -5,6 +5,7 @@
 //! the lock is lost.
 
 mod child;
+mod loss;
 
 use std::ffi::OsString;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -50,6 +51,9 @@ SIGINT, SIGTERM, SIGHUP and SIGQUIT are forwarded to the command; Ctrl-C on a te
 reaches it directly. If the lock is lost, the command is killed, along with its children
 unless standard input is a terminal. If this process is killed with SIGKILL, the command
 keeps running; while this process is suspended (Ctrl-Z), the lock's lease is not renewed.
+
+The lock is lost as soon as its key is deleted or its lease is revoked, and when the lease
+could not be renewed for a whole TTL.
 
 With --wait, exit code 4 means that another client holds the lock, and 5 that the cluster
 did not respond in time.
@@ -284,15 +288,15 @@ async fn announce_and_hold(
     let json = key_json(&held.key).some_bytes("value", value);
     io.done(&escape(&held.key), &json.with("revision", held.revision).with("lease", session.lease()))?;
     io.out.flush()?;
-    hold(session, stop).await
+    hold(session, held, stop).await
 }
 
-/// Waits for a stop signal, or fails if the session is lost.
-async fn hold(session: &Session, stop: &mut StopSignals) -> Result<(), Failure> {
+/// Waits for a stop signal, or fails if the lock is lost.
+async fn hold(session: &Session, held: &Ownership, stop: &mut StopSignals) -> Result<(), Failure> {
     tokio::select! {
         biased;
         _ = stop.next() => Ok(()),
-        error = session.lost() => Err(error.into()),
+        lost = session.ownership_lost(held) => Err(loss::failure(lost, session).await),
     }
 }
 

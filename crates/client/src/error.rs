@@ -98,7 +98,8 @@ pub enum Error {
         /// executed; with any other error, none were.
         cause: Box<Error>,
     },
-    /// The lease has expired, or could not be renewed within its TTL. Another client may now hold its locks.
+    /// The lease has ended or could not be renewed within its TTL, or a lock's key was deleted. Another client may
+    /// now hold the lock.
     #[error("{message}")]
     LeaseLost {
         /// The known details.
@@ -158,6 +159,11 @@ impl Error {
     /// Returns whether the credentials were rejected, so that others may succeed.
     pub(crate) fn is_auth_failure(&self) -> bool {
         matches!(self, Self::Unauthenticated { .. } | Self::Api { status: 401, .. })
+    }
+
+    /// Returns whether the credentials were rejected, or lack a permission.
+    pub(crate) fn is_denial(&self) -> bool {
+        self.is_auth_failure() || matches!(self, Self::PermissionDenied { .. })
     }
 }
 

@@ -67,7 +67,14 @@ impl Schedule {
 
     fn failed(&mut self, error: Error, now: Instant) {
         self.due = now + RETRY_BACKOFF;
-        self.last_error = Some(error);
+        // The last attempts have so little time that they may time out, which would hide the real cause.
+        if error.is_denial() || !self.is_denied() {
+            self.last_error = Some(error);
+        }
+    }
+
+    fn is_denied(&self) -> bool {
+        self.last_error.as_ref().is_some_and(Error::is_denial)
     }
 }
 
@@ -97,6 +104,11 @@ impl KeepAlive {
     /// Returns whether a renewal is due.
     pub(crate) fn is_due(&self) -> bool {
         self.schedule.as_ref().is_none_or(|schedule| schedule.due <= Instant::now())
+    }
+
+    /// Returns whether the cluster has denied a renewal since the last one that succeeded.
+    pub(crate) fn is_denied(&self) -> bool {
+        self.schedule.as_ref().is_some_and(Schedule::is_denied)
     }
 
     /// Renews the lease: immediately on the first call, and then after each third of its TTL. A failed
@@ -207,6 +219,18 @@ mod tests {
         schedule.failed(unavailable(), shortly_before);
         assert_eq!(schedule.step(shortly_before), Step::Wait(Duration::from_millis(50)));
         assert_eq!(schedule.step(sent_at + TTL), Step::Expired);
+    }
+
+    #[test]
+    fn denial_is_remembered_until_a_renewal_succeeds() {
+        let sent_at = Instant::now();
+        let mut schedule = Schedule::new(TTL, sent_at, sent_at);
+        schedule.failed(Error::PermissionDenied { message: "denied".to_owned() }, sent_at);
+        schedule.failed(unavailable(), sent_at);
+        assert!(schedule.is_denied());
+        schedule.renewed(TTL, sent_at);
+        schedule.failed(unavailable(), sent_at);
+        assert!(!schedule.is_denied());
     }
 
     #[test]

@@ -9,17 +9,19 @@
 //! Invariant: an [`Ownership`] is returned only after a single read has shown that its key exists and has no
 //! predecessor.
 
+mod key_watch;
+
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use kvorum_api::ErrorCode;
 
 use crate::error::protocol_error;
 use crate::{
-    Client, Compare, Error, EventKind, Get, Item, ListOptions, Operation, Put, Range, Relation, Session,
-    SortBy, Target, Txn, WatchMessage, WatchOptions,
+    Client, Compare, Error, Get, Item, ListOptions, Loss, LossCause, Operation, Put, Range, Relation,
+    Session, SortBy, Target, Txn, WatchMessage, WatchOptions,
 };
 
-/// A held lock or a won election, valid for as long as its session lives.
+/// A held lock or a won election, valid until [`Session::ownership_lost`] returns.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ownership {
     /// The owner's key.
@@ -131,11 +133,34 @@ impl Session {
         Ok(Candidate { session: self, prefix, held: Ownership { key, revision }, first })
     }
 
+    /// Waits until `held` is lost, because its key is deleted or the session's lease is lost. Run it beside the
+    /// work that the lock protects, and stop that work when it returns.
+    ///
+    /// It watches the key for as long as it is polled. A watch that fails is retried, and is no loss.
+    ///
+    /// # Cancel safety
+    /// The future may be dropped and the method called again, which opens new watches.
+    pub async fn ownership_lost(&self, held: &Ownership) -> Loss {
+        tokio::select! {
+            biased;
+            loss = self.lease_lost() => loss,
+            () = key_watch::wait_until_gone(self.client(), held) => Loss {
+                cause: LossCause::KeyDeleted,
+                message: format!("the key {:?} was deleted", String::from_utf8_lossy(&held.key)),
+            },
+        }
+    }
+
     async fn wait_until_first(&self, prefix: Bytes, held: Ownership) -> Result<Ownership, Error> {
         loop {
             let queue = self.queue_position(&prefix, &held).await?;
             let Some(predecessor) = queue.predecessor else { return Ok(held) };
-            self.wait_for_deletion(predecessor.key, queue.revision).await?;
+            let range = Range::Key(predecessor.key);
+            match key_watch::wait_for_deletion(self.client(), range, queue.revision).await {
+                // After a compaction, rereading the queue shows whether the deletion was missed.
+                Err(error) if error.code() != ErrorCode::Compacted => return Err(error),
+                _ => {}
+            }
         }
     }
 
@@ -161,25 +186,6 @@ impl Session {
             return Err(Error::LeaseLost { message });
         }
         Ok(QueuePosition { predecessor, revision: scan.revision().unwrap_or_default() })
-    }
-
-    /// Waits until `key`, which existed at `revision`, is deleted.
-    async fn wait_for_deletion(&self, key: Bytes, revision: i64) -> Result<(), Error> {
-        let mut watch = self.client().watch(WatchOptions {
-            range: Range::Key(key),
-            from_revision: Some(revision + 1),
-            only: Some(EventKind::Delete),
-            ..WatchOptions::default()
-        });
-        loop {
-            match watch.message().await {
-                Ok(WatchMessage::Change { .. }) => return Ok(()),
-                Ok(WatchMessage::Created { .. } | WatchMessage::Progress { .. }) => {}
-                // The deletion may have been compacted; rereading the queue will show it.
-                Err(error) if error.code() == ErrorCode::Compacted => return Ok(()),
-                Err(error) => return Err(error),
-            }
-        }
     }
 }
 

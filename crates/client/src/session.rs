@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::keep_alive::{KeepAlive, time_to_live};
-use crate::{Client, Error};
+use crate::{Client, Error, Loss, LossCause};
 
 /// A lease that renews itself. Dropping it stops the renewals, and the lease expires after its TTL;
 /// [`Session::end`] revokes it immediately.
@@ -21,7 +21,7 @@ pub struct Session {
     client: Client,
     lease: i64,
     ttl: Duration,
-    lost: watch::Receiver<Option<Error>>,
+    lost: watch::Receiver<Option<Loss>>,
     renewal_task: JoinHandle<()>,
 }
 
@@ -45,13 +45,20 @@ impl Client {
 
         let (sender, receiver) = watch::channel(None);
         let renewal_task = tokio::spawn(async move {
-            loop {
+            let error = loop {
                 if let Err(error) = keep_alive.next().await {
-                    // If there is no receiver, nothing depends on the lease any more.
-                    let _ = sender.send(Some(lost(lease, error)));
-                    return;
+                    break error;
                 }
-            }
+            };
+            let cause = if error.code() == ErrorCode::LeaseNotFound {
+                LossCause::LeaseEnded
+            } else if keep_alive.is_denied() {
+                LossCause::Denied
+            } else {
+                LossCause::NotRenewed
+            };
+            // If there is no receiver, nothing depends on the lease any more.
+            let _ = sender.send(Some(Loss { cause, message: lost(lease, error).to_string() }));
         });
 
         Ok(Session {
@@ -83,17 +90,24 @@ impl Session {
         self.ttl
     }
 
-    /// Waits until the lease is lost, and returns the reason.
+    /// Waits until the lease is lost, and returns the reason. The holder of a lock needs
+    /// [`Self::ownership_lost`] instead, which also notices when its key is deleted.
     ///
     /// # Cancel safety
     /// The future may be dropped and the method called again.
     pub async fn lost(&self) -> Error {
+        self.lease_lost().await.into()
+    }
+
+    /// Like [`Self::lost`], with the cause.
+    pub(crate) async fn lease_lost(&self) -> Loss {
         let mut lost = self.lost.clone();
-        let error = match lost.wait_for(Option::is_some).await {
-            Ok(error) => error.clone(),
+        let loss = match lost.wait_for(Option::is_some).await {
+            Ok(loss) => loss.clone(),
             Err(_) => None,
         };
-        error.unwrap_or_else(|| Error::LeaseLost {
+        loss.unwrap_or_else(|| Loss {
+            cause: LossCause::NotRenewed,
             message: "the lease is no longer being renewed".to_owned(),
         })
     }

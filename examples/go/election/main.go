@@ -52,9 +52,10 @@ func main() {
 			return err
 		}
 
+		leading := kvorum.WhileKeyExists(ctx, client, election.Key(), election.Rev())
 		fmt.Printf("%s leads with token %d\n", name, election.Rev())
-		// Replace this with your own work: stop when ctx ends, and pass the token on.
-		<-ctx.Done()
+		// Replace this with your own work: stop when leading ends, and pass the token on.
+		<-leading.Done()
 		fmt.Printf("%s stepped down\n", name)
 		return nil
 	})

@@ -76,6 +76,24 @@ async fn logout_ends_token_and_its_watch_on_all_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn logout_is_named_as_the_cause_of_a_lost_lock() {
+    let cluster = upgraded_auth_cluster().await;
+    let home = tempfile::tempdir().unwrap();
+    log_in(&cluster, home.path()).await;
+    let mut holder = command(&cluster, home.path(), &["lock", "b/lock"]).spawn().unwrap();
+    let mut lines = BufReader::new(holder.stdout.take().unwrap()).lines();
+    timeout(WAIT_TIMEOUT, lines.next_line()).await.unwrap().unwrap().expect("the key is printed");
+
+    // The watch fails at once, but the lock lasts as long as its lease.
+    run(&cluster, home.path(), &["logout"]).await;
+    let output = timeout(WAIT_TIMEOUT, holder.wait_with_output()).await.expect("it exits").unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(6), "{error}");
+    assert!(error.contains("was not renewed") && error.contains("the user's login"), "{error}");
+    assert!(!error.contains("--ttl"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn logout_without_quorum_says_that_token_is_still_valid() {
     let mut cluster = upgraded_auth_cluster().await;
     let home = tempfile::tempdir().unwrap();

@@ -7,12 +7,14 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::ExitStatusExt as _;
+use std::pin::pin;
 use std::process::ExitStatus;
 
 use kvorum_client::{Ownership, Session};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::process::{Child, Command};
 
+use super::loss;
 use crate::failure::{Exit, Failure};
 use crate::signals::{StopSignal, StopSignals};
 
@@ -44,7 +46,8 @@ pub(super) async fn run(
         .spawn()
         .map_err(|error| failed(format!("cannot run {}: {error}", program.to_string_lossy())))?;
 
-    // Wait for the command to exit. It must not outlive the lock, so losing the session kills it.
+    // Wait for the command to exit. It must not outlive the lock, so losing the lock kills it.
+    let mut ownership_lost = pin!(session.ownership_lost(held));
     loop {
         tokio::select! {
             biased;
@@ -59,11 +62,11 @@ pub(super) async fn run(
                 let status = status.map_err(|error| failed(format!("cannot wait for the command: {error}")))?;
                 return exit_result(status);
             }
-            error = session.lost() => {
+            lost = &mut ownership_lost => {
                 send(&child, own_group, Signal::KILL);
                 // It exits after SIGKILL; a failure to reap it changes nothing.
                 let _ = child.wait().await;
-                return Err(error.into());
+                return Err(loss::failure(lost, session).await);
             }
         }
     }

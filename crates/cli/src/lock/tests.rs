@@ -47,7 +47,7 @@ async fn node(ttl: i64, first: &'static str, alive: bool) -> MockServer {
 }
 
 fn released(node: &MockServer) -> bool {
-    node.requests().last().is_some_and(|request| request.method == "DELETE")
+    node.requests().iter().any(|request| request.method == "DELETE")
 }
 
 async fn run(node: &MockServer, line: &[&str]) -> (Exit, Captured) {
@@ -191,8 +191,8 @@ async fn lease_lost_while_queued_is_replaced() {
                 Step::events(&[("created", 9, json!({ "revision": 9 }))], true)
             }
             _ => {
-                let items = [item("l/1", "", 3), item("l/ab1", "", 9)];
-                Step::reply(200, json!({ "revision": 9, "items": items, "more": false }).to_string())
+                let items = [item("l/1", "", 3), item("l/ab1", "", revision)];
+                Step::reply(200, json!({ "revision": revision, "items": items, "more": false }).to_string())
             }
         }
     })

@@ -199,6 +199,61 @@ async fn late_duplicate_of_try_lock_spares_later_acquisition() {
 }
 
 #[tokio::test]
+async fn holder_watches_its_key_from_its_latest_read() {
+    let (node, client) = node([listed(40, &[item("l/ab1", 9)]), deleted(41, "l/ab1")]).await;
+    let loss = session(&client).await.ownership_lost(&held(9)).await;
+    assert_eq!((loss.cause, loss.message.as_str()), (LossCause::KeyDeleted, "the key \"l/ab1\" was deleted"));
+    assert_eq!(sent(&node)[1], "GET /v1/watch?key=l%2Fab1&from_revision=41&only=delete");
+}
+
+#[tokio::test]
+async fn holder_rereads_its_key_after_compaction() {
+    // The key is absent, or was written again.
+    for left in [vec![], vec![item("l/ab1", 17)]] {
+        let steps = [listed(9, &[item("l/ab1", 9)]), Step::error(410, "compacted"), listed(20, &left)];
+        let (_node, client) = node(steps).await;
+        assert_eq!(session(&client).await.ownership_lost(&held(9)).await.cause, LossCause::KeyDeleted);
+    }
+}
+
+#[tokio::test]
+async fn holder_keeps_lock_while_its_watch_fails() {
+    let present = || listed(9, &[item("l/ab1", 9)]);
+    let steps = [
+        present(),
+        Step::error(410, "compacted"),
+        Step::error(401, "invalid_token"),
+        present(),
+        Step::error(403, "permission_denied"),
+        present(),
+        deleted(10, "l/ab1"),
+    ];
+    let count = steps.len();
+    let (node, client) = node(steps).await;
+    session(&client).await.ownership_lost(&held(9)).await;
+    assert_eq!(sent(&node).iter().filter(|request| request.starts_with("GET")).count(), count);
+}
+
+#[tokio::test]
+async fn holder_does_not_depend_on_one_silent_node() {
+    let start = |watch: Step| {
+        MockServer::start(move |request: &Request| {
+            if request.target.starts_with("/v1/watch") {
+                watch.clone()
+            } else {
+                listed(9, &[item("l/ab1", 9)])
+            }
+        })
+    };
+    let silent = start(Step::events(&[("created", 9, json!({ "revision": 9 }))], true)).await;
+    let healthy = start(deleted(10, "l/ab1")).await;
+    let client = Client::builder().endpoints([silent.addr(), healthy.addr()]).build().unwrap();
+    let held = held(9);
+    let gone = key_watch::wait_until_gone(&client, &held);
+    tokio::time::timeout(Duration::from_secs(40), gone).await.expect("the healthy node reports the deletion");
+}
+
+#[tokio::test]
 async fn election_publishes_leader_value() {
     let (node, client) = node([enqueued(9, &item("e/ab1", 9))]).await;
     let won = session(&client).await.elect("e", "me").await.unwrap();

@@ -109,6 +109,20 @@ async fn unrenewable_lease_is_lost_after_ttl() {
 }
 
 #[tokio::test]
+async fn loss_has_the_cause_of_the_failed_renewals() {
+    for (status, code, cause) in [
+        (404, "lease_not_found", LossCause::LeaseEnded),
+        (401, "invalid_token", LossCause::Denied),
+        (403, "permission_denied", LossCause::Denied),
+        (503, "unavailable", LossCause::NotRenewed),
+    ] {
+        let (_node, client) = node(2, move |_| Step::error(status, code)).await;
+        let session = client.session(Duration::from_secs(2)).await.unwrap();
+        assert_eq!(session.lease_lost().await.cause, cause, "{code}");
+    }
+}
+
+#[tokio::test]
 async fn session_survives_transient_errors() {
     let (node, client) = node(2, |renewal| if renewal % 2 == 1 { Step::Close } else { granted(2) }).await;
     let session = client.session(Duration::from_secs(2)).await.unwrap();

@@ -53,6 +53,37 @@ func WithLeases(client *clientv3.Client, job Job) {
 	}
 }
 
+// WhileKeyExists returns a context that also ends when the key that was created at this revision is deleted.
+func WhileKeyExists(ctx context.Context, client *clientv3.Client, key string, revision int64) context.Context {
+	ctx, lose := context.WithCancel(ctx)
+	check := func(watches bool) {
+		defer lose()
+		for ; ctx.Err() == nil; time.Sleep(time.Second) {
+			attempt, cancel := context.WithTimeout(ctx, time.Second)
+			own, err := client.Get(attempt, key)
+			cancel()
+			if err != nil {
+				continue // An error is no loss: the renewals decide how long to go on without the cluster.
+			}
+			if len(own.Kvs) == 0 || own.Kvs[0].CreateRevision != revision {
+				return
+			}
+			if watches {
+				next := clientv3.WithRev(own.Header.Revision + 1)
+				for response := range client.Watch(ctx, key, next, clientv3.WithFilterPut()) {
+					if len(response.Events) > 0 {
+						return
+					}
+				}
+			}
+		}
+	}
+	// The watch is prompt, and the reads go on while it is stuck on a frozen node.
+	go check(true)
+	go check(false)
+	return ctx
+}
+
 func withLease(ctx context.Context, client *clientv3.Client, job Job) error {
 	ctx, lose := context.WithCancel(ctx)
 	defer lose()
