@@ -1,6 +1,7 @@
 //! Tests etcd's lock and election services: ownership passes in FIFO order, whatever happens to holders and
 //! waiters.
 
+mod commands;
 mod holders;
 
 use std::time::{Duration, Instant};

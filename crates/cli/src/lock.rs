@@ -2,9 +2,10 @@
 //!
 //! The lock is released however the command ends, unless the cluster is unreachable, in which case the lease
 //! expires. While a child command runs under the lock, the child decides when to exit; it is killed only if
-//! the lock is lost.
+//! the lock is lost, or if this process dies.
 
 mod child;
+mod guardian;
 mod loss;
 
 use std::ffi::OsString;
@@ -48,9 +49,10 @@ that increases from holder to holder. Pass it to the protected resource and have
 lower ones, because a paused holder can lose the lock without noticing.
 
 SIGINT, SIGTERM, SIGHUP and SIGQUIT are forwarded to the command; Ctrl-C on a terminal
-reaches it directly. If the lock is lost, the command is killed, along with its children
-unless standard input is a terminal. If this process is killed with SIGKILL, the command
-keeps running; while this process is suspended (Ctrl-Z), the lock's lease is not renewed.
+reaches it directly. If the lock is lost or this process dies, even by SIGKILL, the command
+is killed. So are its children, unless standard input is a terminal or they have left its
+process group; after the death of this process, that needs /bin/sh. While this process is
+suspended (Ctrl-Z), the lock's lease is not renewed.
 
 The lock is lost as soon as its key is deleted or its lease is revoked, and when the lease
 could not be renewed for a whole TTL.

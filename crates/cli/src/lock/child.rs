@@ -10,10 +10,11 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::pin::pin;
 use std::process::ExitStatus;
 
-use kvorum_client::{Ownership, Session};
+use kvorum_client::{Loss, Ownership, Session};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::process::{Child, Command};
 
+use super::guardian::Guardian;
 use super::loss;
 use crate::failure::{Exit, Failure};
 use crate::signals::{StopSignal, StopSignals};
@@ -41,12 +42,38 @@ pub(super) async fn run(
         command.process_group(0);
     }
 
-    let failed = |what: String| Failure::failed("command", what);
-    let mut child = command
-        .spawn()
-        .map_err(|error| failed(format!("cannot run {}: {error}", program.to_string_lossy())))?;
+    let guardian = Guardian::start(&mut command, own_group)
+        .map_err(|error| failed(format!("cannot start the shell that guards the command: {error}")))?;
+    let outcome = match command.spawn() {
+        Ok(child) => supervise(child, session, held, own_group, stop).await,
+        Err(error) => Err(failed(format!("cannot run {}: {error}", program.to_string_lossy()))),
+    };
+    guardian.dismiss().await;
 
-    // Wait for the command to exit. It must not outlive the lock, so losing the lock kills it.
+    match outcome? {
+        Ending::Exited(status) => exit_result(status),
+        Ending::Lost(lost) => Err(loss::failure(lost, session).await),
+    }
+}
+
+/// Why the command no longer runs.
+enum Ending {
+    Exited(ExitStatus),
+    Lost(Loss),
+}
+
+fn failed(message: String) -> Failure {
+    Failure::failed("command", message)
+}
+
+/// Waits for the command to exit. It must not outlive the lock, so losing the lock kills it.
+async fn supervise(
+    mut child: Child,
+    session: &Session,
+    held: &Ownership,
+    own_group: bool,
+    stop: &mut StopSignals,
+) -> Result<Ending, Failure> {
     let mut ownership_lost = pin!(session.ownership_lost(held));
     loop {
         tokio::select! {
@@ -60,13 +87,13 @@ pub(super) async fn run(
             }
             status = child.wait() => {
                 let status = status.map_err(|error| failed(format!("cannot wait for the command: {error}")))?;
-                return exit_result(status);
+                return Ok(Ending::Exited(status));
             }
             lost = &mut ownership_lost => {
                 send(&child, own_group, Signal::KILL);
                 // It exits after SIGKILL; a failure to reap it changes nothing.
                 let _ = child.wait().await;
-                return Err(loss::failure(lost, session).await);
+                return Ok(Ending::Lost(lost));
             }
         }
     }
@@ -96,9 +123,6 @@ fn exit_result(status: ExitStatus) -> Result<(), Failure> {
     match code.map(u8::try_from) {
         Some(Ok(0)) => Ok(()),
         Some(Ok(code)) => Err(Failure::Quiet(Exit::Command(code))),
-        _ => Err(Failure::failed(
-            "command",
-            format!("the command exited with an unexpected status ({status})"),
-        )),
+        _ => Err(failed(format!("the command exited with an unexpected status ({status})"))),
     }
 }
