@@ -5,8 +5,10 @@
 //! the lock is lost, or if this process dies.
 
 mod child;
+mod grace;
 mod guardian;
 mod loss;
+mod process;
 
 use std::ffi::OsString;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,6 +20,7 @@ use futures_util::FutureExt as _;
 use kvorum_client::{Client, Error, ErrorCode, Leader, Ownership, Session};
 use serde_json::json;
 
+use self::child::Job;
 use crate::args::{ClientArgs, LONG_TIMEOUT, bytes, help, parse_duration, parse_ttl};
 use crate::failure::{Exit, Failure};
 use crate::output::{Io, cell, escape, key_json, or_dash};
@@ -38,6 +41,7 @@ const REQUEUE_BACKOFF: Duration = Duration::from_millis(500);
 pub(crate) const LOCK_HELP: &str = help!(
     "  kvorum lock nightly -- ./backup.sh --full
   kvorum lock nightly --wait 0s -- ./backup.sh
+  kvorum lock vip --grace 3s -- ./serve
   kvorum lock nightly
 
 Without a command, prints the lock's key and holds the lock until Ctrl-C. With a command,
@@ -57,12 +61,18 @@ suspended (Ctrl-Z), the lock's lease is not renewed.
 The lock is lost as soon as its key is deleted or its lease is revoked, and when the lease
 could not be renewed for a whole TTL.
 
+With --grace, the command gets SIGTERM that long before the lease could expire, and SIGKILL
+when it could. If the lock is already gone, it gets SIGTERM at once and SIGKILL after the
+grace, during which the next holder may already run. A command that outlives SIGTERM is not
+killed if a renewal succeeds in time, but the exit code is still 6. The grace must be at
+least 250ms shorter than two thirds of --ttl; a third leaves room for a failover.
+
 With --wait, exit code 4 means that another client holds the lock, and 5 that the cluster
 did not respond in time.
 
 The value of the lock's key names the host and process that hold it.
 Locks are compatible with those of `etcdctl lock` and etcd's client libraries.",
-    "  6  the lock was lost while it was held, and the command was killed
+    "  6  the lock was lost or about to be, and the command was stopped
   *  with a command, the command's exit code\n"
 );
 pub(crate) const ELECT_HELP: &str = help!(
@@ -88,6 +98,9 @@ pub struct LockArgs {
     /// How long to wait for the lock; 0s does not wait [default: forever]
     #[arg(long, value_name = "TIME", value_parser = parse_wait)]
     wait: Option<Duration>,
+    /// Give the command this long between SIGTERM and SIGKILL if the lock is lost
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, requires = "command")]
+    grace: Option<Duration>,
     /// TTL of the lock's lease: how long the lock outlives this process if it cannot be released
     #[arg(long, value_name = "TIME", value_parser = parse_ttl, default_value = "10s")]
     ttl: i64,
@@ -119,6 +132,7 @@ fn parse_wait(text: &str) -> Result<Duration, String> {
 
 pub(crate) async fn lock(args: LockArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let name = bytes(args.name);
+    let job = job(&args.command, args.grace, args.ttl, io)?;
 
     // `behind` says whether another client is known to be ahead in the queue. Only then does a timeout mean that
     // the lock is held.
@@ -145,15 +159,26 @@ pub(crate) async fn lock(args: LockArgs, io: &mut Io<'_>) -> Result<(), Failure>
     };
 
     // Hold the lock while the command runs, or else until a signal arrives. Release it whatever the outcome.
-    let outcome = match args.command.split_first() {
+    let outcome = match &job {
         None => announce_and_hold(&session, &held, None, &mut stop, io).await,
-        Some((program, arguments)) => {
-            let own_group = !io.in_is_terminal;
-            child::run(program, arguments, &session, &held, own_group, &mut stop).await
-        }
+        Some(job) => child::run(job, &session, &held, &mut stop).await,
     };
     release(session, &mut stop, io).await;
     outcome
+}
+
+/// Returns the command to run, if one is given.
+fn job<'a>(
+    command: &'a [OsString],
+    grace: Option<Duration>,
+    ttl: i64,
+    io: &Io<'_>,
+) -> Result<Option<Job<'a>>, Failure> {
+    let Some((program, arguments)) = command.split_first() else { return Ok(None) };
+    if let Some(period) = grace {
+        grace::check(period, Duration::from_secs(ttl.unsigned_abs()))?;
+    }
+    Ok(Some(Job { program, arguments, own_group: !io.in_is_terminal, grace }))
 }
 
 /// Returns the lock's value, which identifies the holder to others.

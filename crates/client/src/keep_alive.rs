@@ -12,7 +12,7 @@ use crate::request::MIN_ATTEMPT_TIMEOUT;
 use crate::{Client, Error, Lease};
 
 /// Number of renewals per TTL.
-const RENEWALS_PER_TTL: u32 = 3;
+pub(crate) const RENEWALS_PER_TTL: u32 = 3;
 /// Backoff after a failed renewal.
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
@@ -104,6 +104,11 @@ impl KeepAlive {
     /// Returns whether a renewal is due.
     pub(crate) fn is_due(&self) -> bool {
         self.schedule.as_ref().is_none_or(|schedule| schedule.due <= Instant::now())
+    }
+
+    /// Returns the earliest time at which the lease may expire, which is now if that is unknown.
+    pub(crate) fn expires_at(&self) -> Instant {
+        self.schedule.as_ref().map_or_else(Instant::now, |schedule| schedule.expires)
     }
 
     /// Returns whether the cluster has denied a renewal since the last one that succeeded.

@@ -11,7 +11,7 @@ use kvorum_api::ErrorCode;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::keep_alive::{KeepAlive, time_to_live};
+use crate::keep_alive::{KeepAlive, RENEWALS_PER_TTL, time_to_live};
 use crate::{Client, Error, Loss, LossCause};
 
 /// A lease that renews itself. Dropping it stops the renewals, and the lease expires after its TTL;
@@ -21,6 +21,7 @@ pub struct Session {
     client: Client,
     lease: i64,
     ttl: Duration,
+    expires_at: watch::Receiver<Instant>,
     lost: watch::Receiver<Option<Loss>>,
     renewal_task: JoinHandle<()>,
 }
@@ -44,11 +45,13 @@ impl Client {
         }
 
         let (sender, receiver) = watch::channel(None);
+        let (expiry_sender, expires_at) = watch::channel(keep_alive.expires_at());
         let renewal_task = tokio::spawn(async move {
             let error = loop {
                 if let Err(error) = keep_alive.next().await {
                     break error;
                 }
+                expiry_sender.send_replace(keep_alive.expires_at());
             };
             let cause = if error.code() == ErrorCode::LeaseNotFound {
                 LossCause::LeaseEnded
@@ -65,6 +68,7 @@ impl Client {
             client: self.without_unreachable_timeout(),
             lease,
             ttl: time_to_live(&granted),
+            expires_at,
             lost: receiver,
             renewal_task,
         })
@@ -90,6 +94,16 @@ impl Session {
         self.ttl
     }
 
+    /// Returns the earliest time at which the lease may expire. Each renewal postpones it.
+    pub fn expires_at(&self) -> Instant {
+        *self.expires_at.borrow()
+    }
+
+    /// Returns how often a session with this TTL renews its lease.
+    pub fn renewal_interval(ttl: Duration) -> Duration {
+        ttl / RENEWALS_PER_TTL
+    }
+
     /// Waits until the lease is lost, and returns the reason. The holder of a lock needs
     /// [`Self::ownership_lost`] instead, which also notices when its key is deleted.
     ///
@@ -101,8 +115,8 @@ impl Session {
 
     /// Like [`Self::lost`], with the cause.
     pub(crate) async fn lease_lost(&self) -> Loss {
-        let mut lost = self.lost.clone();
-        let loss = match lost.wait_for(Option::is_some).await {
+        let mut receiver = self.lost.clone();
+        let loss = match receiver.wait_for(Option::is_some).await {
             Ok(loss) => loss.clone(),
             Err(_) => None,
         };

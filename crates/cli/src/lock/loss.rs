@@ -27,6 +27,15 @@ pub(super) async fn failure(loss: Loss, session: &Session) -> Failure {
     failure.hint(format!("another client may hold it by now; {advice}"))
 }
 
+/// Returns the error for a command that was stopped because its lease was about to expire.
+pub(super) fn late_renewal(session: &Session) -> Failure {
+    let lease = session.lease();
+    let message =
+        format!("the command got SIGTERM, because lease {lease} was not renewed in time for --grace");
+    Failure::from(Error::LeaseLost { message })
+        .hint("check the user's login and `kvorum status`; a longer --ttl or a shorter --grace tolerates longer outages")
+}
+
 /// Returns whether the cluster reports that the session's lease has ended.
 async fn has_ended(session: &Session) -> bool {
     let client = session.client().with_timeout(LEASE_TIMEOUT);

@@ -130,7 +130,7 @@ async fn signals_are_forwarded_unless_sent_by_terminal() {
         (Terminate, Some(Signal::TERM), Signal::TERM),
         (Hangup, Some(Signal::HUP), Signal::HUP),
     ] {
-        let forwarded = [false, true].map(|own_group| child::forwarded_signal(own_group, signal));
+        let forwarded = [false, true].map(|own_group| process::forwarded_signal(own_group, signal));
         assert_eq!(forwarded, [on_terminal, Some(elsewhere)]);
     }
     let node = node(30, "l/ab1", true).await;
@@ -138,7 +138,8 @@ async fn signals_are_forwarded_unless_sent_by_terminal() {
     let run = async |own_group, signal, script: &str| {
         let arguments = ["-c".into(), script.into()];
         let mut stop = signals(&[signal]);
-        let outcome = child::run(OsStr::new("sh"), &arguments, &session, &held, own_group, &mut stop).await;
+        let job = Job { program: OsStr::new("sh"), arguments: &arguments, own_group, grace: None };
+        let outcome = child::run(&job, &session, &held, &mut stop).await;
         // The signal is consumed even if the command exits at the same time.
         assert!(stop.next().now_or_never().is_none(), "{signal:?}");
         outcome.err().map(|failure| failure.exit().code())

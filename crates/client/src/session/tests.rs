@@ -48,8 +48,11 @@ async fn session_renews_lease_until_ended() {
     let (node, client) = node(2, |_| granted(2)).await;
     let session = client.session(Duration::from_secs(2)).await.unwrap();
     assert_eq!((session.lease(), session.ttl()), (7, Duration::from_secs(2)));
+    let first_expiry = session.expires_at();
+    assert!(first_expiry <= Instant::now() + session.ttl());
     // The fourth renewal is sent after the original TTL has passed.
     requests(&node, &session, 5).await;
+    assert!(session.expires_at() > first_expiry);
     session.end().await.unwrap();
     assert_eq!(node.requests().last().map(|request| request.method.clone()).as_deref(), Some("DELETE"));
 }

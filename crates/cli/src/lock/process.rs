@@ -1,0 +1,94 @@
+//! The process of the command that runs under a lock, and the signals that it gets.
+//!
+//! Without a terminal it gets its own process group, so that signals reach its children too. On a terminal it
+//! stays in this process's group, the foreground group, which may read the terminal and receives Ctrl-C and
+//! Ctrl-\.
+
+use std::io;
+use std::process::ExitStatus;
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process_group};
+use tokio::process::{Child, Command};
+
+use crate::signals::{StopSignal, StopSignals};
+
+/// How often to check whether a command that is stopping, and its children, have exited.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A command's process, with its process group if it has its own.
+pub(super) struct Process {
+    child: Child,
+    pid: Pid,
+    own_group: bool,
+}
+
+impl Process {
+    pub(super) fn spawn(mut command: Command, own_group: bool) -> io::Result<Self> {
+        if own_group {
+            command.process_group(0);
+        }
+        let child = command.kill_on_drop(true).spawn()?;
+        let pid = child.id().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
+        Ok(Self { child, pid: pid.expect("a process has a PID until it is reaped"), own_group })
+    }
+
+    /// Waits for the command itself to exit. Cancel safe.
+    pub(super) async fn wait(&mut self) -> io::Result<ExitStatus> {
+        self.child.wait().await
+    }
+
+    /// Passes on a signal that this process has received.
+    pub(super) fn forward(&mut self, signal: StopSignal) {
+        if let Some(signal) = forwarded_signal(self.own_group, signal) {
+            self.send(signal);
+        }
+    }
+
+    /// Signals what is left of the command. Its PID cannot be reused until it is reaped and its group is empty.
+    pub(super) fn send(&mut self, signal: Signal) {
+        if !self.is_running() {
+            return;
+        }
+        // It may have just exited, which is fine.
+        let _ = if self.own_group {
+            kill_process_group(self.pid, signal)
+        } else {
+            kill_process(self.pid, signal)
+        };
+    }
+
+    /// Waits until the command and its process group have exited, and kills what is left at `deadline`.
+    ///
+    /// A wrapper script may exit at once while its children still clean up, so the command's exit is not enough.
+    pub(super) async fn kill_at(&mut self, deadline: Instant, stop: &mut StopSignals) {
+        while Instant::now() < deadline && self.is_running() {
+            let next_check = deadline.min(Instant::now() + POLL_INTERVAL);
+            tokio::select! {
+                signal = stop.next() => self.forward(signal),
+                () = tokio::time::sleep_until(next_check.into()) => {}
+            }
+        }
+
+        self.send(Signal::KILL);
+        // It exits after SIGKILL; a failure to reap it changes nothing.
+        let _ = self.child.wait().await;
+    }
+
+    fn is_running(&mut self) -> bool {
+        let is_reaped = matches!(self.child.try_wait(), Ok(Some(_)));
+        !is_reaped || (self.own_group && test_kill_process_group(self.pid).is_ok())
+    }
+}
+
+/// Returns the signal to forward to the child, if any.
+pub(super) fn forwarded_signal(own_group: bool, signal: StopSignal) -> Option<Signal> {
+    match signal {
+        // The terminal has already sent it to the whole group.
+        StopSignal::Interrupt | StopSignal::Quit if !own_group => None,
+        StopSignal::Interrupt => Some(Signal::INT),
+        StopSignal::Quit => Some(Signal::QUIT),
+        StopSignal::Terminate => Some(Signal::TERM),
+        StopSignal::Hangup => Some(Signal::HUP),
+    }
+}
