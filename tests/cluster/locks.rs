@@ -3,6 +3,7 @@
 
 mod commands;
 mod holders;
+mod queues;
 
 use std::time::{Duration, Instant};
 

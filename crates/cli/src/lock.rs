@@ -1,12 +1,13 @@
 //! `lock` and `elect`: distributed locks and leader election.
 //!
 //! The lock is released however the command ends, unless the cluster is unreachable, in which case the lease
-//! expires. While a child command runs under the lock, the child decides when to exit; it is killed only if
-//! the lock is lost, or if this process dies.
+//! expires, or `--hold` keeps it. While a child command runs under the lock, the child decides when to exit; it is
+//! killed only if the lock is lost, or if this process dies.
 
 mod child;
 mod grace;
 mod guardian;
+mod hold;
 mod loss;
 mod process;
 
@@ -17,10 +18,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use clap::Args;
 use futures_util::FutureExt as _;
-use kvorum_client::{Client, Error, ErrorCode, Leader, Ownership, Session};
+use kvorum_client::{Client, Error, ErrorCode, HOLD_SUFFIX, Leader, LockOptions, Ownership, Session};
 use serde_json::json;
 
 use self::child::Job;
+use self::hold::Hold;
 use crate::args::{ClientArgs, LONG_TIMEOUT, bytes, help, parse_duration, parse_ttl};
 use crate::failure::{Exit, Failure};
 use crate::output::{Io, cell, escape, key_json, or_dash};
@@ -40,7 +42,7 @@ const REQUEUE_BACKOFF: Duration = Duration::from_millis(500);
 
 pub(crate) const LOCK_HELP: &str = help!(
     "  kvorum lock nightly -- ./backup.sh --full
-  kvorum lock nightly --wait 0s -- ./backup.sh
+  kvorum lock nightly --wait 0s --hold 10m -- ./backup.sh
   kvorum lock vip --grace 3s -- ./serve
   kvorum lock nightly
 
@@ -66,6 +68,11 @@ when it could. If the lock is already gone, it gets SIGTERM at once and SIGKILL 
 grace, during which the next holder may already run. A command that outlives SIGTERM is not
 killed if a renewal succeeds in time, but the exit code is still 6. The grace must be at
 least 250ms shorter than two thirds of --ttl; a third leaves room for a failover.
+
+With --hold, nobody else gets the lock until that long after it was acquired, even if the
+command fails or this process is killed. With --wait 0s, a host that starts late then skips
+the job. The hold is the key KEY.hold, with a lease of its own: delete it to end the hold
+early. A leader change can extend it. A command that cannot be started leaves no hold.
 
 With --wait, exit code 4 means that another client holds the lock, and 5 that the cluster
 did not respond in time.
@@ -101,6 +108,9 @@ pub struct LockArgs {
     /// Give the command this long between SIGTERM and SIGKILL if the lock is lost
     #[arg(long, value_name = "TIME", value_parser = parse_duration, requires = "command")]
     grace: Option<Duration>,
+    /// Keep the lock for at least this long after acquiring it, even if the command exits earlier
+    #[arg(long, value_name = "TIME", value_parser = hold::parse)]
+    hold: Option<Duration>,
     /// TTL of the lock's lease: how long the lock outlives this process if it cannot be released
     #[arg(long, value_name = "TIME", value_parser = parse_ttl, default_value = "10s")]
     ttl: i64,
@@ -139,7 +149,8 @@ pub(crate) async fn lock(args: LockArgs, io: &mut Io<'_>) -> Result<(), Failure>
     let behind = AtomicBool::new(false);
     let acquire = async |session: &Session| {
         behind.store(false, Ordering::Relaxed);
-        let candidate = session.enqueue(&name, this_process()).await?;
+        let options = LockOptions { value: this_process().into(), reserves_hold: args.hold.is_some() };
+        let candidate = session.enqueue_with(&name, options).await?;
         if args.wait == Some(Duration::ZERO) && !candidate.is_first() {
             return Err(held_error(&name));
         }
@@ -159,9 +170,16 @@ pub(crate) async fn lock(args: LockArgs, io: &mut Io<'_>) -> Result<(), Failure>
     };
 
     // Hold the lock while the command runs, or else until a signal arrives. Release it whatever the outcome.
-    let outcome = match &job {
-        None => announce_and_hold(&session, &held, None, &mut stop, io).await,
-        Some(job) => child::run(job, &session, &held, &mut stop).await,
+    let outcome = match Hold::start(args.hold, &session, &held, &mut stop).await {
+        Ok(hold) => {
+            let outcome = match &job {
+                None => announce_and_hold(&session, &held, None, &mut stop, io).await,
+                Some(job) => child::run(job, &session, &held, &mut stop).await,
+            };
+            hold.finish(&outcome).await;
+            outcome
+        }
+        Err(failure) => Err(failure),
     };
     release(session, &mut stop, io).await;
     outcome
@@ -315,11 +333,7 @@ async fn announce_and_hold(
     let json = key_json(&held.key).some_bytes("value", value);
     io.done(&escape(&held.key), &json.with("revision", held.revision).with("lease", session.lease()))?;
     io.out.flush()?;
-    hold(session, held, stop).await
-}
 
-/// Waits for a stop signal, or fails if the lock is lost.
-async fn hold(session: &Session, held: &Ownership, stop: &mut StopSignals) -> Result<(), Failure> {
     tokio::select! {
         biased;
         _ = stop.next() => Ok(()),
@@ -363,11 +377,17 @@ async fn observe(client: &Client, name: &[u8], io: &mut Io<'_>) -> Result<(), Fa
 }
 
 /// Returns whether `key` is a queue entry of a lock or an election: `NAME/LEASE`, with its own lease ID in
-/// hexadecimal.
+/// hexadecimal, or the hold of such an entry.
 ///
 /// A copy without the lease would hold the lock forever. Copies made by one write would also share a create
 /// revision, and each of their owners would then be first in the queue.
 pub(crate) fn is_lock_key(key: &[u8], lease: i64) -> bool {
+    // A hold has a lease of its own, so only the form of the ID in its name can be checked.
+    if let Some(owner) = key.strip_suffix(HOLD_SUFFIX.as_bytes()) {
+        let digits = owner.iter().rev().take_while(|byte| byte.is_ascii_hexdigit()).count();
+        return lease != 0 && digits > 0 && owner.iter().rev().nth(digits) == Some(&b'/');
+    }
+
     // Go prints a negative ID with a sign, and Rust as its two's complement.
     let names = [format!("/{lease:x}"), format!("/-{:x}", lease.unsigned_abs())];
     lease != 0 && names.iter().any(|name| key.ends_with(name.as_bytes()))

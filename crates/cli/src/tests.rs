@@ -50,6 +50,7 @@ const DOCUMENTED: &[&str] = &[
     "lock n",
     "lock n --wait 0s --ttl 30s -- sh -c true --json",
     "lock n --grace 3s -- true",
+    "lock n --wait 0s --hold 10m -- true",
     "elect n",
     "elect n me --ttl 5",
     "elect n --observe",

@@ -60,7 +60,7 @@ pub use kvorum_api::{
 pub use kvorum_client_tls::{Tls, TlsFault};
 pub use lease::LeaseStatus;
 pub use list::{ListOptions, Page, Scan};
-pub use lock::{Candidate, Leader, Observer, Ownership};
+pub use lock::{Candidate, HOLD_SUFFIX, Leader, LockOptions, Observer, Ownership};
 pub use loss::{Loss, LossCause};
 pub use password_file::PasswordFile;
 pub use quota::Quota;

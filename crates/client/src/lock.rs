@@ -9,12 +9,14 @@
 //! Invariant: an [`Ownership`] is returned only after a single read has shown that its key exists and has no
 //! predecessor.
 
+mod hold;
 mod key_watch;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use kvorum_api::ErrorCode;
 
+pub use self::hold::HOLD_SUFFIX;
 use crate::error::protocol_error;
 use crate::{
     Client, Compare, Error, Get, Item, ListOptions, Loss, LossCause, Operation, Put, Range, Relation,
@@ -29,6 +31,24 @@ pub struct Ownership {
     /// The key's create revision, which increases from one owner to the next. Use it as a fencing token, so
     /// that an owner that has lost the lock without noticing is rejected.
     pub revision: i64,
+}
+
+impl Ownership {
+    /// Returns the condition that `key` was created together with this ownership. A later acquisition by the same
+    /// session has the same keys, but a different create revision.
+    fn has_created(&self, key: &[u8]) -> Compare {
+        Compare::new(key, Relation::Equal, Target::CreateRevision(self.revision))
+    }
+}
+
+/// Options of a place in the queue of a lock or election.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LockOptions {
+    /// The value that observers see.
+    pub value: Bytes,
+    /// Also creates the key that [`Session::start_hold`] needs. Until [`Session::end_hold`] or the end of the hold
+    /// deletes that key, the session must not join this queue again.
+    pub reserves_hold: bool,
 }
 
 /// Returns the key prefix of a lock or election.
@@ -59,12 +79,15 @@ impl Session {
         if candidate.first {
             return Ok(Some(candidate.held));
         }
-        // A later acquisition by this session has the same key, but a different create revision.
-        let Ownership { key, revision } = candidate.held;
-        let own = Compare::new(&key, Relation::Equal, Target::CreateRevision(revision));
-        let leave = Txn::new().when(own).then(Operation::delete(Range::Key(key)));
-        self.client().retryable_txn(&leave).await?;
+        self.delete_own(&candidate.held, &candidate.held.key).await?;
         Ok(None)
+    }
+
+    /// Deletes `key` if it was created together with `held`.
+    async fn delete_own(&self, held: &Ownership, key: &[u8]) -> Result<(), Error> {
+        let delete = Txn::new().when(held.has_created(key)).then(Operation::delete(Range::key(key)));
+        self.client().retryable_txn(&delete).await?;
+        Ok(())
     }
 
     /// Campaigns and waits until the election is won. Observers see `value` as the leader's value.
@@ -84,8 +107,20 @@ impl Session {
         name: impl AsRef<[u8]>,
         value: impl Into<Bytes>,
     ) -> Result<Candidate<'_>, Error> {
+        self.enqueue_with(name, LockOptions { value: value.into(), ..LockOptions::default() }).await
+    }
+
+    /// Joins the queue of a lock or an election with options, without waiting.
+    ///
+    /// # Errors and cancel safety
+    /// As for [`Self::lock`].
+    pub async fn enqueue_with(
+        &self,
+        name: impl AsRef<[u8]>,
+        options: LockOptions,
+    ) -> Result<Candidate<'_>, Error> {
         let prefix = prefix(name.as_ref());
-        let value: Bytes = value.into();
+        let LockOptions { value, reserves_hold } = options;
         let key = Bytes::from([prefix.as_ref(), format!("{:x}", self.lease()).as_bytes()].concat());
 
         // One transaction creates this session's key and reads the head of the queue.
@@ -99,12 +134,15 @@ impl Session {
             ..Get::default()
         });
         // If the key exists, this session has already enqueued: no other lease can have created it.
-        let txn = Txn::new()
+        let mut txn = Txn::new()
             .when(Compare::absent(&key))
-            .then(Operation::Put(put))
+            .then(Operation::Put(put.clone()))
             .then(first.clone())
             .otherwise(Operation::get(Range::Key(key.clone())))
             .otherwise(first);
+        if reserves_hold {
+            txn = txn.then(Operation::Put(Put { key: hold::key(&key), ..put }));
+        }
         let client = self.client();
         let response = client.retryable_txn(&txn).await.map_err(|error| self.map_lease_error(error))?;
 
@@ -129,7 +167,10 @@ impl Session {
             }
         };
 
-        let first = response.items(1, endpoint)?.first().is_some_and(|item| item.key == key);
+        let first = response
+            .items(1, endpoint)?
+            .first()
+            .is_some_and(|item| item.key == key || item.create_revision == revision);
         Ok(Candidate { session: self, prefix, held: Ownership { key, revision }, first })
     }
 

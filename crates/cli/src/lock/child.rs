@@ -20,6 +20,8 @@ use crate::signals::StopSignals;
 
 /// Shells report death by a signal as this plus the signal number.
 const KILLED_BY_SIGNAL: i32 = 128;
+/// Error code for a command that could not be run.
+pub(super) const ERROR_CODE: &str = "command";
 
 /// A command to run under a lock.
 pub(super) struct Job<'a> {
@@ -68,7 +70,7 @@ pub(super) async fn run(
 }
 
 fn failed(message: String) -> Failure {
-    Failure::failed("command", message)
+    Failure::failed(ERROR_CODE, message)
 }
 
 /// Waits for the command to exit. It must not outlive the lock, so losing the lock stops it.

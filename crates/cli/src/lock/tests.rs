@@ -298,3 +298,19 @@ fn wait_accepts_zero() {
     assert_eq!(parse_wait("2s"), Ok(Duration::from_secs(2)));
     assert!(parse_wait("soon").is_err());
 }
+
+#[test]
+fn hold_accepts_days_but_not_zero() {
+    assert_eq!(hold::parse("7d"), Ok(Duration::from_secs(7 * 86_400)));
+    for text in ["0s", "400d", "soon"] {
+        assert!(hold::parse(text).is_err(), "{text}");
+    }
+}
+
+#[test]
+fn hold_counts_as_lock_key() {
+    assert!(is_lock_key(b"l/ab1.hold", 7));
+    for (key, lease) in [("l/ab1.hold", 0), ("l/.hold", 7), ("l/on.hold", 7), ("ab1.hold", 7)] {
+        assert!(!is_lock_key(key.as_bytes(), lease), "{key}");
+    }
+}

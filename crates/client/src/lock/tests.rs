@@ -254,6 +254,27 @@ async fn holder_does_not_depend_on_one_silent_node() {
 }
 
 #[tokio::test]
+async fn hold_is_reserved_with_the_key_and_moves_to_its_own_lease() {
+    let failed = Step::reply(200, r#"{"revision":11,"succeeded":false}"#);
+    let (node, client) = node([enqueued(9, &item("l/ab1", 9)), left(10), failed]).await;
+    let session = session(&client).await;
+    let options = LockOptions { reserves_hold: true, ..LockOptions::default() };
+    let held = session.enqueue_with("l", options).await.unwrap().wait().await.unwrap();
+    session.start_hold(&held, Duration::from_millis(1_500)).await.unwrap();
+
+    let body = |index: usize| serde_json::from_slice::<Value>(&node.requests()[index].body).unwrap();
+    assert_eq!(body(1)["then"][2], json!({ "put": { "key": "l/ab1.hold", "value": "", "lease": 2737 } }));
+    assert_eq!(body(2), json!({ "ttl": 2 }));
+    assert_eq!(
+        body(3)["then"],
+        json!([{ "put": { "key": "l/ab1.hold", "keep_value": true, "lease": 2737 } }])
+    );
+
+    let outcome = session.start_hold(&held, Duration::from_secs(2)).await;
+    assert!(matches!(outcome, Err(Error::LeaseLost { .. })), "{outcome:?}");
+}
+
+#[tokio::test]
 async fn election_publishes_leader_value() {
     let (node, client) = node([enqueued(9, &item("e/ab1", 9))]).await;
     let won = session(&client).await.elect("e", "me").await.unwrap();
