@@ -303,6 +303,9 @@ fn hint_for(error: &Error) -> Option<&'static str> {
         Error::OutcomeUnknown { .. } => "check whether the write was applied before retrying",
         Error::Api { code, .. } => hint_for_code(code)?,
         Error::LeaseLost { .. } => "another client may hold it by now",
+        Error::LimitMismatch { .. } => {
+            "all clients of a lock need the same --limit, which is 1 by default; change it only while the lock is unused"
+        }
         Error::BatchStopped { .. } | Error::Protocol { .. } => {
             "check --endpoints: is another service or a proxy listening there?"
         }

@@ -12,6 +12,7 @@ mod loss;
 mod process;
 
 use std::ffi::OsString;
+use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -44,6 +45,7 @@ pub(crate) const LOCK_HELP: &str = help!(
     "  kvorum lock nightly -- ./backup.sh --full
   kvorum lock nightly --wait 0s --hold 10m -- ./backup.sh
   kvorum lock vip --grace 3s -- ./serve
+  kvorum lock deploy --limit 3 -- ./roll
   kvorum lock nightly
 
 Without a command, prints the lock's key and holds the lock until Ctrl-C. With a command,
@@ -74,11 +76,15 @@ command fails or this process is killed. With --wait 0s, a host that starts late
 the job. The hold is the key KEY.hold, with a lease of its own: delete it to end the hold
 early. A leader change can extend it. A command that cannot be started leaves no hold.
 
+With --limit, that many clients hold the lock at once, oldest first, so a resource must not
+reject lower tokens. A client whose limit differs from the oldest holder's fails with exit
+code 1. No --limit counts as 1. etcd's clients wait for all earlier holders.
+
 With --wait, exit code 4 means that another client holds the lock, and 5 that the cluster
 did not respond in time.
 
 The value of the lock's key names the host and process that hold it.
-Locks are compatible with those of `etcdctl lock` and etcd's client libraries.",
+Locks without --limit are compatible with those of `etcdctl lock` and etcd's client libraries.",
     "  6  the lock was lost or about to be, and the command was stopped
   *  with a command, the command's exit code\n"
 );
@@ -111,6 +117,9 @@ pub struct LockArgs {
     /// Keep the lock for at least this long after acquiring it, even if the command exits earlier
     #[arg(long, value_name = "TIME", value_parser = hold::parse)]
     hold: Option<Duration>,
+    /// How many clients may hold the lock at once; all must give the same number [default: 1]
+    #[arg(long, value_name = "N")]
+    limit: Option<NonZeroU32>,
     /// TTL of the lock's lease: how long the lock outlives this process if it cannot be released
     #[arg(long, value_name = "TIME", value_parser = parse_ttl, default_value = "10s")]
     ttl: i64,
@@ -149,7 +158,11 @@ pub(crate) async fn lock(args: LockArgs, io: &mut Io<'_>) -> Result<(), Failure>
     let behind = AtomicBool::new(false);
     let acquire = async |session: &Session| {
         behind.store(false, Ordering::Relaxed);
-        let options = LockOptions { value: this_process().into(), reserves_hold: args.hold.is_some() };
+        let options = LockOptions {
+            value: this_process().into(),
+            reserves_hold: args.hold.is_some(),
+            limit: args.limit,
+        };
         let candidate = session.enqueue_with(&name, options).await?;
         if args.wait == Some(Duration::ZERO) && !candidate.is_first() {
             return Err(held_error(&name));

@@ -105,6 +105,12 @@ pub enum Error {
         /// The known details.
         message: String,
     },
+    /// The lock is in use with another limit on its holders. The session has left its queue.
+    #[error("{message}")]
+    LimitMismatch {
+        /// Both limits, and the key that has the other one.
+        message: String,
+    },
     /// The endpoint responded, but not like a Kvorum node.
     #[error("{endpoint} does not respond like a Kvorum node: {message}")]
     Protocol {
@@ -152,6 +158,7 @@ impl Error {
             Self::OutcomeUnknown { .. } => ErrorCode::OutcomeUnknown,
             Self::BatchStopped { cause, .. } => cause.code(),
             Self::LeaseLost { .. } => ErrorCode::LeaseLost,
+            Self::LimitMismatch { .. } => "limit_mismatch".into(),
             Self::Protocol { .. } => ErrorCode::Protocol,
         }
     }

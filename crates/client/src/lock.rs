@@ -7,16 +7,20 @@
 //! value: a lock's is empty, and a leader's is the value that it announces.
 //!
 //! Invariant: an [`Ownership`] is returned only after a single read has shown that its key exists and has no
-//! predecessor.
+//! predecessor, or, with a [limit](LockOptions::limit), fewer than that, which all have the same limit.
 
 mod hold;
 mod key_watch;
+mod queue;
+
+use std::num::NonZeroU32;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use kvorum_api::ErrorCode;
 
 pub use self::hold::HOLD_SUFFIX;
+use self::queue::Queue;
 use crate::error::protocol_error;
 use crate::{
     Client, Compare, Error, Get, Item, ListOptions, Loss, LossCause, Operation, Put, Range, Relation,
@@ -49,6 +53,8 @@ pub struct LockOptions {
     /// Also creates the key that [`Session::start_hold`] needs. Until [`Session::end_hold`] or the end of the hold
     /// deletes that key, the session must not join this queue again.
     pub reserves_hold: bool,
+    /// How many participants may hold the lock at once, oldest first; one if `None`. All must agree on it.
+    pub limit: Option<NonZeroU32>,
 }
 
 /// Returns the key prefix of a lock or election.
@@ -60,7 +66,8 @@ impl Session {
     /// Waits until the lock is free and acquires it.
     ///
     /// # Errors
-    /// `LeaseLost` if the session expires or its key is deleted while waiting.
+    /// `LeaseLost` if the session expires or its key is deleted while waiting; `LimitMismatch` if the lock is
+    /// in use with another [limit](LockOptions::limit).
     ///
     /// # Cancel safety
     /// If the future is dropped, as by a timeout, the key stays in the queue. It then **acquires the lock unnoticed**,
@@ -119,15 +126,15 @@ impl Session {
         name: impl AsRef<[u8]>,
         options: LockOptions,
     ) -> Result<Candidate<'_>, Error> {
-        let prefix = prefix(name.as_ref());
-        let LockOptions { value, reserves_hold } = options;
-        let key = Bytes::from([prefix.as_ref(), format!("{:x}", self.lease()).as_bytes()].concat());
+        let LockOptions { value, reserves_hold, limit } = options;
+        let queue = Queue::new(prefix(name.as_ref()), limit);
+        let key = queue.key(self.lease());
 
         // One transaction creates this session's key and reads the head of the queue.
         let put =
             Put { key: key.clone(), value: Some(value.clone()), lease: Some(self.lease()), ..Put::default() };
         let first = Operation::Get(Get {
-            range: Range::Prefix(prefix.clone()),
+            range: queue.range(),
             limit: Some(1),
             sort_by: Some(SortBy::CreateRevision),
             keys_only: true,
@@ -167,11 +174,32 @@ impl Session {
             }
         };
 
-        let first = response
-            .items(1, endpoint)?
-            .first()
-            .is_some_and(|item| item.key == key || item.create_revision == revision);
-        Ok(Candidate { session: self, prefix, held: Ownership { key, revision }, first })
+        let oldest = response.items(1, endpoint)?.first();
+        self.admit(queue, Ownership { key, revision }, oldest, reserves_hold).await
+    }
+
+    /// Decides whether the new entry `held` owns the lock or waits, or removes it if it disagrees with `oldest`.
+    async fn admit(
+        &self,
+        queue: Queue,
+        held: Ownership,
+        oldest: Option<&Item>,
+        reserves_hold: bool,
+    ) -> Result<Candidate<'_>, Error> {
+        if let Some(oldest) = oldest
+            && let Err(error) = queue.check_limit(&oldest.key)
+        {
+            self.delete_own(&held, &held.key).await?;
+            if reserves_hold {
+                self.end_hold(&held).await?;
+            }
+            return Err(error);
+        }
+
+        let is_oldest =
+            oldest.is_some_and(|item| item.key == held.key || item.create_revision == held.revision);
+        let first = is_oldest || (queue.is_shared() && queue.obstacle(self, &held).await?.is_none());
+        Ok(Candidate { session: self, queue, held, first })
     }
 
     /// Waits until `held` is lost, because its key is deleted or the session's lease is lost. Run it beside the
@@ -191,61 +219,24 @@ impl Session {
             },
         }
     }
-
-    async fn wait_until_first(&self, prefix: Bytes, held: Ownership) -> Result<Ownership, Error> {
-        loop {
-            let queue = self.queue_position(&prefix, &held).await?;
-            let Some(predecessor) = queue.predecessor else { return Ok(held) };
-            let range = Range::Key(predecessor.key);
-            match key_watch::wait_for_deletion(self.client(), range, queue.revision).await {
-                // After a compaction, rereading the queue shows whether the deletion was missed.
-                Err(error) if error.code() != ErrorCode::Compacted => return Err(error),
-                _ => {}
-            }
-        }
-    }
-
-    /// Finds the predecessor of `held` in the queue.
-    async fn queue_position(&self, prefix: &Bytes, held: &Ownership) -> Result<QueuePosition, Error> {
-        let range = Range::Prefix(prefix.clone());
-        let mut scan = self.client().scan(ListOptions { range, keys_only: true, ..ListOptions::default() });
-        let mut exists = false;
-        let mut predecessor: Option<Item> = None;
-        while let Some(item) = scan.try_next().await? {
-            if item.key == held.key {
-                exists = item.create_revision == held.revision;
-            } else if item.create_revision < held.revision
-                && predecessor
-                    .as_ref()
-                    .is_none_or(|predecessor| predecessor.create_revision < item.create_revision)
-            {
-                predecessor = Some(item);
-            }
-        }
-        if !exists {
-            let message = format!("the key of lease {} was deleted while it was waiting", self.lease());
-            return Err(Error::LeaseLost { message });
-        }
-        Ok(QueuePosition { predecessor, revision: scan.revision().unwrap_or_default() })
-    }
 }
 
 /// A position in the queue of a lock or election. It lasts until the session ends.
 #[derive(Debug)]
 pub struct Candidate<'a> {
     session: &'a Session,
-    prefix: Bytes,
+    queue: Queue,
     held: Ownership,
     first: bool,
 }
 
 impl Candidate<'_> {
-    /// Returns whether it had no predecessor, and so already owns the lock.
+    /// Returns whether it had fewer predecessors than the limit, and so already owns the lock.
     pub fn is_first(&self) -> bool {
         self.first
     }
 
-    /// Waits until it has no predecessor.
+    /// Waits until it owns the lock.
     ///
     /// # Errors and cancel safety
     /// As for [`Session::lock`].
@@ -256,15 +247,9 @@ impl Candidate<'_> {
         tokio::select! {
             biased;
             error = self.session.lost() => Err(error),
-            held = self.session.wait_until_first(self.prefix, self.held) => held,
+            held = self.queue.wait_for_turn(self.session, self.held) => held,
         }
     }
-}
-
-#[derive(Debug)]
-struct QueuePosition {
-    predecessor: Option<Item>,
-    revision: i64,
 }
 
 impl Client {

@@ -53,3 +53,44 @@ async fn hold_ends_with_a_longer_command_or_one_that_cannot_start() {
     assert_eq!(cli.code(&["lock", "l", "--hold", "1h", "--", "/nowhere/at/all"]).await, Some(1));
     assert_eq!(try_lock(&cli, "l", &[]).await, Some(0));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn limit_admits_the_oldest_when_any_holder_leaves() {
+    let cluster = Builder::new().bootstrap(1).await;
+    let cli = Cli::new(&cluster);
+    let mut clients = Vec::new();
+    for count in 1..=4 {
+        clients.push(cli.start(&["lock", "l", "--limit", "2", "--ttl", "1h"]));
+        wait_for_count(&cluster, "l/", count).await;
+    }
+    clients[0].line().await;
+    clients[1].line().await;
+    assert_eq!(try_lock(&cli, "l", &["--limit", "2"]).await, Some(4));
+
+    // The oldest holder is not the predecessor of any waiter.
+    clients[0].signal("INT");
+    clients[2].line().await;
+    clients[3].signal("INT");
+    assert_eq!(clients[3].next_line().await, None, "the last one was never admitted");
+    clients[2].signal("INT");
+    wait_for_count(&cluster, "l/", 1).await;
+    assert_eq!(try_lock(&cli, "l", &["--limit", "2"]).await, Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn limit_refuses_another_limit_and_never_passes_a_key_without_one() {
+    let cluster = Builder::new().bootstrap(1).await;
+    let cli = Cli::new(&cluster);
+    assert_eq!(try_lock(&cli, "l", &["--limit", "3", "--hold", "1h"]).await, Some(0));
+    for flags in [&["--limit", "2", "--hold", "1h"][..], &["--limit", "1"][..], &[][..]] {
+        assert_eq!(try_lock(&cli, "l", flags).await, Some(1), "{flags:?}");
+    }
+    wait_for_count(&cluster, "l/", 1).await;
+    assert_eq!(try_lock(&cli, "l", &["--limit", "3"]).await, Some(0));
+
+    // A key like that of an etcd client, which takes the lock as soon as it is the oldest.
+    cli.ok(&["put", "l/ab1", "etcd"]).await;
+    assert_eq!(try_lock(&cli, "l", &["--limit", "3"]).await, Some(4));
+    cli.ok(&["del", "--prefix", "l/limit-3/"]).await;
+    assert_eq!(try_lock(&cli, "l", &["--limit", "3"]).await, Some(1));
+}

@@ -275,6 +275,13 @@ async fn hold_is_reserved_with_the_key_and_moves_to_its_own_lease() {
 }
 
 #[tokio::test]
+async fn participant_with_another_limit_leaves_queue() {
+    let (node, client) = node([enqueued(9, &item("l/limit-3/1", 3)), left(10)]).await;
+    assert_eq!(session(&client).await.lock("l").await.unwrap_err().code(), "limit_mismatch");
+    assert_eq!(serde_json::from_slice::<Value>(&node.requests()[2].body).unwrap(), leave(9));
+}
+
+#[tokio::test]
 async fn election_publishes_leader_value() {
     let (node, client) = node([enqueued(9, &item("e/ab1", 9))]).await;
     let won = session(&client).await.elect("e", "me").await.unwrap();
