@@ -132,7 +132,7 @@ pub enum Command {
     /// Hold a lock while a command runs, or until Ctrl-C
     #[command(after_help = lock::LOCK_HELP)]
     Lock(Box<LockArgs>),
-    /// Campaign in an election and lead until Ctrl-C, or observe one
+    /// Lead an election while a command runs or until Ctrl-C, or observe one
     #[command(after_help = lock::ELECT_HELP)]
     Elect(Box<ElectArgs>),
     /// Show what takes disk space, by key prefix

@@ -5,6 +5,7 @@
 //! killed only if the lock is lost, or if this process dies.
 
 mod child;
+mod elect;
 mod grace;
 mod guardian;
 mod hold;
@@ -23,10 +24,11 @@ use kvorum_client::{Client, Error, ErrorCode, HOLD_SUFFIX, Leader, LockOptions, 
 use serde_json::json;
 
 use self::child::Job;
+pub(crate) use self::elect::{ELECT_HELP, ElectArgs, elect};
 use self::hold::Hold;
 use crate::args::{ClientArgs, LONG_TIMEOUT, bytes, help, parse_duration, parse_ttl};
 use crate::failure::{Exit, Failure};
-use crate::output::{Io, cell, escape, key_json, or_dash};
+use crate::output::{Io, cell, escape, key_json};
 use crate::signals::StopSignals;
 
 /// Timeout for releasing the lock, after which the lease is left to expire.
@@ -88,17 +90,6 @@ Locks without --limit are compatible with those of `etcdctl lock` and etcd's cli
     "  6  the lock was lost or about to be, and the command was stopped
   *  with a command, the command's exit code\n"
 );
-pub(crate) const ELECT_HELP: &str = help!(
-    "  kvorum elect scheduler \"$(hostname)\"
-  kvorum elect scheduler --observe
-
-Campaigns until it is elected, prints its key, and leads until Ctrl-C. With --observe, it
-does not campaign but prints the leader's key and value, separated by a tab, now and on
-every change; `-` if there is no leader.
-
-Elections are compatible with those of `etcdctl elect` and etcd's client libraries.",
-    "  6  leadership was lost\n"
-);
 
 /// Arguments of `lock`.
 #[derive(Debug, Args)]
@@ -121,24 +112,6 @@ pub struct LockArgs {
     #[arg(long, value_name = "N")]
     limit: Option<NonZeroU32>,
     /// TTL of the lock's lease: how long the lock outlives this process if it cannot be released
-    #[arg(long, value_name = "TIME", value_parser = parse_ttl, default_value = "10s")]
-    ttl: i64,
-    #[command(flatten)]
-    pub(crate) client: ClientArgs,
-}
-
-/// Arguments of `elect`.
-#[derive(Debug, Args)]
-pub struct ElectArgs {
-    /// The election's name
-    name: OsString,
-    /// The value that observers see for this leader
-    #[arg(default_value = "", hide_default_value = true, conflicts_with = "observe")]
-    value: OsString,
-    /// Print the current leader without campaigning
-    #[arg(long)]
-    observe: bool,
-    /// TTL of the lease: how long the leadership outlives this process if it cannot resign
     #[arg(long, value_name = "TIME", value_parser = parse_ttl, default_value = "10s")]
     ttl: i64,
     #[command(flatten)]
@@ -184,12 +157,9 @@ pub(crate) async fn lock(args: LockArgs, io: &mut Io<'_>) -> Result<(), Failure>
 
     // Hold the lock while the command runs, or else until a signal arrives. Release it whatever the outcome.
     let outcome = match Hold::start(args.hold, &session, &held, &mut stop).await {
-        Ok(hold) => {
-            let outcome = match &job {
-                None => announce_and_hold(&session, &held, None, &mut stop, io).await,
-                Some(job) => child::run(job, &session, &held, &mut stop).await,
-            };
-            hold.finish(&outcome).await;
+        Ok(started) => {
+            let outcome = work(job.as_ref(), &session, &held, None, &mut stop, io).await;
+            started.finish(&outcome).await;
             outcome
         }
         Err(failure) => Err(failure),
@@ -237,22 +207,6 @@ fn timeout_error(name: &[u8]) -> Failure {
     let message = format!("timed out before the cluster reported whether lock \"{}\" is free", escape(name));
     Failure::new(Exit::Unavailable, ErrorCode::Timeout, message)
         .hint("see `kvorum status`, or increase --wait")
-}
-
-pub(crate) async fn elect(args: ElectArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    let name = bytes(args.name);
-    let client = args.client.client_with_timeout(LONG_TIMEOUT)?;
-    if args.observe {
-        return observe(&client, &name, io).await;
-    }
-    let value = bytes(args.value);
-    let campaign = async |session: &Session| Ok(session.elect(&name, value.clone()).await?);
-    let mut stop = StopSignals::new()?;
-    let wait_limit = WaitLimit { deadline: None, on_timeout: &interrupted };
-    let (session, held) = acquire_in_session(&client, args.ttl, campaign, &wait_limit, &mut stop).await?;
-    let outcome = announce_and_hold(&session, &held, Some(&value), &mut stop, io).await;
-    release(session, &mut stop, io).await;
-    outcome
 }
 
 /// The deadline for acquiring a lock or leadership.
@@ -335,14 +289,19 @@ async fn acquire_in_session(
     }
 }
 
-/// Prints the acquired key, and holds it until a stop signal.
-async fn announce_and_hold(
+/// Runs `job` until it exits. Without one, prints the acquired key and holds it until a stop signal.
+async fn work(
+    job: Option<&Job<'_>>,
     session: &Session,
     held: &Ownership,
     value: Option<&Bytes>,
     stop: &mut StopSignals,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
+    if let Some(job) = job {
+        return child::run(job, session, held, stop).await;
+    }
+
     let json = key_json(&held.key).some_bytes("value", value);
     io.done(&escape(&held.key), &json.with("revision", held.revision).with("lease", session.lease()))?;
     io.out.flush()?;
@@ -372,20 +331,6 @@ async fn release(session: Session, stop: &mut StopSignals, io: &mut Io<'_>) {
     if let Err(error) = outcome {
         let reason = error.map_or_else(String::new, |error| format!(": {error}"));
         io.notice(&format!("failed to revoke the lease; it expires within {ttl} s{reason}"));
-    }
-}
-
-async fn observe(client: &Client, name: &[u8], io: &mut Io<'_>) -> Result<(), Failure> {
-    let mut observer = client.observe(name);
-    loop {
-        let leader = observer.next().await?;
-        let text =
-            leader.as_ref().map(|leader| format!("{}\t{}", escape(&leader.key), escape(&leader.value)));
-        let leader = leader.map(|Leader { key, value, revision, .. }| {
-            key_json(&key).bytes("value", &value).with("revision", revision)
-        });
-        io.done(&or_dash(text), &json!({ "leader": leader }))?;
-        io.out.flush()?;
     }
 }
 

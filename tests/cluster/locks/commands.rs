@@ -1,10 +1,10 @@
-//! Tests how `kvorum lock` starts and stops its command.
+//! Tests how `kvorum lock` and `kvorum elect` start and stop their command.
 //!
 //! A command and its children share the CLI's standard output, so that ends only when all of them have exited.
 
 use std::time::{Duration, Instant};
 
-use crate::cli::Cli;
+use crate::cli::{Cli, wait_for_count};
 use crate::support::cluster::Builder;
 
 /// A script that reports SIGTERM, and goes on.
@@ -66,4 +66,24 @@ async fn grace_precedes_the_expiry_of_a_lease_that_cannot_be_renewed() {
         assert_eq!(holder.next_line().await, None);
         assert_eq!(holder.exit_code().await, Some(6));
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn elect_runs_its_command_while_it_leads() {
+    let cluster = Builder::new().bootstrap(1).await;
+    let cli = Cli::new(&cluster);
+    let mut first =
+        cli.start(&["elect", "e", "one", "--ttl", "1h", "--grace", "3s", "--", "sh", "-c", STUBBORN]);
+    assert_eq!(first.line().await, "started");
+    let leader = cli.start(&["elect", "e", "--observe"]).line().await;
+    let key = leader.strip_suffix("\tone").expect("observers see the value");
+    let mut second = cli.start(&["elect", "e", "--", "sh", "-c", r#"echo "$KVORUM_LOCK_KEY"; exit 7"#]);
+    wait_for_count(&cluster, "e/", 2).await;
+
+    cli.ok(&["del", key]).await;
+    assert_eq!(first.line().await, "term");
+    assert_eq!(first.exit_code().await, Some(6));
+    assert!(second.line().await.starts_with("e/"));
+    assert_eq!(second.exit_code().await, Some(7));
+    wait_for_count(&cluster, "e/", 0).await;
 }
