@@ -15,8 +15,8 @@ use utoipa::OpenApi;
 use super::error::HttpError;
 use super::http::request::HttpRequestContext;
 use super::v1::{
-    alarms, auth, backup, batch, changes, compaction, credentials, history, kv, leases, quotas, stamps,
-    stats, txn, usage, watch,
+    alarms, auth, backup, batch, changes, compaction, credentials, history, kv, lease_details, leases,
+    quotas, stamps, stats, txn, usage, watch,
 };
 use super::{api, console, management, status};
 
@@ -32,7 +32,7 @@ const SWAGGER_UI_PATH: &str = "/docs/";
         kv::put, kv::get, kv::delete, kv::list, history::history, history::revision_time, changes::changes,
         usage::usage, compaction::compact, compaction::bump_revision,
         txn::txn, batch::batch, watch::watch, stamps::issue,
-        leases::grant, leases::list, leases::get, leases::keep_alive, leases::revoke,
+        leases::grant, leases::list, lease_details::list, leases::get, leases::keep_alive, leases::revoke,
         management::init, management::add_learner, management::change_membership,
         management::members, management::add_member, management::promote, management::update_member,
         management::remove_member, management::switchover, management::finalize_upgrade,

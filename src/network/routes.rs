@@ -20,8 +20,8 @@ use super::error::HttpError;
 use super::http::metrics::{CLIENT_CLOSED, HttpMetrics, status_label};
 use super::http::request::{HttpRequestContext, PublicRequest};
 use super::v1::{
-    alarms, auth, backup, batch, changes, compaction, credentials, history, kv, leases, quotas, stamps,
-    stats, txn, usage, watch,
+    alarms, auth, backup, batch, changes, compaction, credentials, history, kv, lease_details, leases,
+    quotas, stamps, stats, txn, usage, watch,
 };
 use super::{api, console, management, openapi, status};
 use crate::admission::request_metrics::RequestTimer;
@@ -85,6 +85,7 @@ impl RouteTable {
         table.on(Method::DELETE, "/v1/leases/{id}", leases::revoke);
         table.on(Method::POST, "/v1/leases", leases::grant);
         table.on(Method::GET, "/v1/leases", leases::list);
+        table.on(Method::GET, "/v1/lease-details", lease_details::list);
         table.on_tail(Method::GET, "/v1/history/{key}", history::history);
         table.on(Method::GET, "/v1/changes", changes::changes);
         table.on(Method::GET, "/v1/usage", usage::usage);

@@ -7,6 +7,7 @@
 pub mod alarms;
 pub mod history;
 pub mod large_reads;
+pub mod lease_details;
 pub mod leases;
 pub mod reads;
 pub mod txn;

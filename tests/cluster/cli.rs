@@ -71,6 +71,11 @@ impl Cli {
     }
 }
 
+/// Returns the first tab-separated field of each line, such as the IDs from `lease list`.
+pub(crate) fn first_column(text: &str) -> String {
+    text.lines().filter_map(|line| line.split('\t').next()).collect::<Vec<_>>().join("\n")
+}
+
 /// A running command and its stdout.
 pub(crate) struct RunningCommand {
     child: Child,
@@ -224,7 +229,7 @@ async fn lock_kills_command_when_lease_is_revoked() {
     let mut holder = cli.start(&["lock", "l", "--ttl", "2s", "--", "sh", "-c", "echo $$; sleep 100; true"]);
     let proc_dir = Path::new("/proc").join(holder.line().await);
     let lease = cli.ok(&["lease", "list"]).await;
-    cli.ok(&["lease", "revoke", lease.trim()]).await;
+    cli.ok(&["lease", "revoke", &first_column(&lease)]).await;
     assert_eq!(holder.exit_code().await, Some(6));
     assert!(!proc_dir.exists());
 }
@@ -362,7 +367,7 @@ async fn lease_survives_with_keep_alive_until_revoked() {
     let granted: Value = serde_json::from_str(&cli.ok(&["lease", "grant", "2s", "--json"]).await).unwrap();
     let (id, ttl) = (granted["id"].to_string(), granted["ttl"].as_u64().unwrap());
     cli.ok(&["put", "k", "v", "--lease", &id]).await;
-    assert_eq!(cli.ok(&["lease", "list"]).await, format!("{id}\n"));
+    assert_eq!(first_column(&cli.ok(&["lease", "list"]).await), id);
 
     let started = Instant::now();
     let mut keep_alive = cli.start(&["lease", "keep-alive", &id]);
@@ -513,6 +518,6 @@ async fn put_with_a_ttl_keeps_its_lease_only_if_it_writes() {
     }
     assert_ne!(cli.code(&["put", "", "v", "--ttl", "1h"]).await, Some(0));
     let lease = cli.ok(&["lease", "list"]).await;
-    let shown = cli.ok(&["lease", "show", lease.trim(), "--keys", "--json"]).await;
+    let shown = cli.ok(&["lease", "show", &first_column(&lease), "--keys", "--json"]).await;
     assert!(shown.contains("3600") && shown.contains("session"), "{shown}");
 }

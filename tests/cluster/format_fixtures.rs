@@ -9,7 +9,7 @@ use std::process::Command;
 use kvorum_config::TimeSpan;
 use serde_json::{Value, json};
 
-use crate::cli::Cli;
+use crate::cli::{Cli, first_column};
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
 
@@ -78,7 +78,12 @@ impl Fixture {
                 continue;
             }
             let args: Vec<_> = command.split(' ').collect();
-            assert_eq!(self.cli.ok(&args).await.trim_end(), expected.trim_end(), "{command}");
+            let mut printed = self.cli.ok(&args).await;
+            // Remaining TTLs vary, so the transcripts have only the IDs.
+            if command == "lease list" {
+                printed = first_column(&printed);
+            }
+            assert_eq!(printed.trim_end(), expected.trim_end(), "{command}");
         }
     }
 

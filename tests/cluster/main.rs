@@ -60,6 +60,8 @@ mod large_data;
 #[cfg(test)]
 mod late_duplicates;
 #[cfg(test)]
+mod lease_list;
+#[cfg(test)]
 mod leases;
 #[cfg(test)]
 mod locks;

@@ -92,7 +92,7 @@ record() {
     record user get alice --detail
     record role get reader
     record user list
-    record lease list
+    record lease list | cut -f 1
     record quota list
 } >"$fixtures_dir/$name.txt"
 revision=$(kv get large -o json | sed 's/.*"mod_revision":\([0-9]*\).*/\1/')

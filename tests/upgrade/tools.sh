@@ -93,7 +93,7 @@ cli_manages_leases() {
     put "$1" "$2" "$3" online --lease "$lease"
     returns '.ttl == 3600' "${app[@]}" lease keep-alive "$lease" --once
     prints "$3" "${app[@]}" lease show "$lease" --keys
-    prints "^$lease\$" as_root "$1" "$2" lease list
+    prints "^$lease(\$|[[:space:]])" as_root "$1" "$2" lease list
 
     response=$("${app[@]}" lease revoke "$lease" -o json)
     record_response script "$response" delete "$3" ''

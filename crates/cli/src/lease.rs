@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use kvorum_client::{Error, ErrorCode, Lease, LeaseStatus};
+use kvorum_client::{Error, ErrorCode, Lease, LeaseDetail, LeaseDetails, LeaseStatus};
 use serde_json::json;
 
 use crate::args::{ClientArgs, Format, help, parse_lease_id, parse_ttl};
 use crate::failure::{Exit, Failure};
-use crate::output::{Io, Object, escape, key_json};
+use crate::output::{Io, Object, cell, escape, key_json};
 
 pub(crate) const HELP: &str = help!(
     "  LEASE=$(kvorum lease grant 30s)
@@ -22,7 +22,14 @@ A lease that is not renewed in time expires, and its keys are deleted."
 const GRANT_HELP: &str = help!("  kvorum lease grant 30s\n  kvorum lease grant 1h --id 7");
 const REVOKE_HELP: &str = help!("  kvorum lease revoke 7");
 const KEEP_ALIVE_HELP: &str = help!("  kvorum lease keep-alive 7\n  kvorum lease keep-alive 7 --once");
-const LIST_HELP: &str = help!("  kvorum lease list\n  kvorum lease list -o json");
+const LIST_HELP: &str = help!(
+    "  kvorum lease list
+  kvorum lease list | cut -f 1    only the IDs
+  kvorum lease list -o json
+
+Prints each lease's ID, remaining TTL and first key, separated by tabs, shortest TTL first. Leases
+with keys that you may not read are omitted."
+);
 const SHOW_HELP: &str = help!("  kvorum lease show 7\n  kvorum lease show 7 --keys");
 
 /// The subcommands of `lease`.
@@ -61,7 +68,7 @@ pub enum LeaseAction {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// List the IDs of all leases
+    /// List the leases, with their remaining TTL and first key
     #[command(after_help = LIST_HELP)]
     List {
         #[command(flatten)]
@@ -110,12 +117,7 @@ pub(crate) async fn lease(action: LeaseAction, io: &mut Io<'_>) -> Result<(), Fa
             io.record(&text, &done, ["REVOKED", "REVISION"], [&done.revoked, &done.revision])
         }
         LeaseAction::KeepAlive { id, once, client } => keep_alive(id, once, &client, io).await,
-        LeaseAction::List { client } => {
-            let leases = client.client()?.leases().await?;
-            let row = |id: &i64| vec![id.to_string(), hexadecimal(*id)];
-            io.notice_if_empty(leases.leases.is_empty(), "there are no leases");
-            io.list(&leases.leases, &leases, i64::to_string, &["LEASE", "HEXADECIMAL"], row)
-        }
+        LeaseAction::List { client } => list(&client, io).await,
         LeaseAction::Show { id, keys, client } => show(id, keys, &client, io).await,
     }
 }
@@ -149,6 +151,45 @@ fn renewal_error(error: Error) -> Failure {
 /// Formats an ID as `etcdctl` does, and as it appears in lock keys.
 fn hexadecimal(id: i64) -> String {
     format!("{id:x}")
+}
+
+async fn list(args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failure> {
+    let details = args.client()?.lease_details().await?;
+    match io.format {
+        Format::Json => return io.json(&list_json(&details)),
+        Format::Text => {
+            for LeaseDetail { id, ttl, first_key, .. } in &details.leases {
+                let key = first_key.as_ref().map_or_else(String::new, |key| format!("\t{}", escape(key)));
+                io.line(&format!("{id}\t{ttl} s{key}"))?;
+            }
+        }
+        Format::Table => {
+            let row = |lease: &LeaseDetail| {
+                let key = cell(lease.first_key.as_deref().unwrap_or_default());
+                vec![lease.id.to_string(), hexadecimal(lease.id), lease.ttl.to_string(), key]
+            };
+            io.rows(&["LEASE", "HEXADECIMAL", "TTL", "FIRST KEY"], details.leases.iter().map(row))?;
+        }
+    }
+
+    if details.is_incomplete {
+        io.out.flush()?;
+        io.notice("warning: leases with keys that you may not read are omitted");
+    } else {
+        io.notice_if_empty(details.leases.is_empty(), "there are no leases");
+    }
+    Ok(())
+}
+
+fn list_json(details: &LeaseDetails) -> Object {
+    let detail = |lease: &LeaseDetail| {
+        Object::new(json!({ "id": lease.id, "ttl": lease.ttl, "granted_ttl": lease.granted_ttl }))
+            .some("first_key", lease.first_key.as_ref().map(key_json))
+    };
+    let ids: Vec<_> = details.leases.iter().map(|lease| lease.id).collect();
+    Object::new(json!({ "revision": details.revision, "leases": ids }))
+        .with("details", details.leases.iter().map(detail).collect::<Vec<_>>())
+        .with("incomplete", details.is_incomplete)
 }
 
 async fn show(id: i64, keys: bool, args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failure> {

@@ -5,8 +5,9 @@
 
 use std::time::Duration;
 
-use crate::{Lease, Leases, Revoked};
+use crate::{ErrorCode, Lease, Leases, Revoked};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use reqwest::Method;
 use serde::{Deserialize, Deserializer};
 use serde_json::json;
@@ -14,6 +15,9 @@ use serde_json::json;
 use crate::item::KeyBody;
 use crate::request::{ApiRequest, Effect};
 use crate::{Client, Error};
+
+/// Maximum number of leases that are looked up at once on a node that cannot list their details.
+const CONCURRENT_LOOKUPS: usize = 8;
 
 /// The status of a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -30,6 +34,43 @@ pub struct LeaseStatus {
     /// The attached keys, if they were requested.
     #[serde(default, deserialize_with = "read_keys")]
     pub keys: Option<Vec<Bytes>>,
+}
+
+/// A lease in [`LeaseDetails`].
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[non_exhaustive]
+pub struct LeaseDetail {
+    /// The lease ID.
+    pub id: i64,
+    /// The remaining TTL in seconds.
+    pub ttl: i64,
+    /// The TTL in seconds that a renewal resets it to.
+    pub granted_ttl: i64,
+    /// The first of its keys in key order, if it has any.
+    #[serde(default, deserialize_with = "read_key")]
+    pub first_key: Option<Bytes>,
+}
+
+/// The leases whose keys the user may read.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LeaseDetails {
+    /// The store's revision.
+    pub revision: i64,
+    /// The leases, ordered by remaining TTL, shortest first.
+    pub leases: Vec<LeaseDetail>,
+    /// Whether a lease was omitted because the user may not read one of its keys.
+    pub is_incomplete: bool,
+}
+
+/// A response of `/v1/lease-details`.
+#[derive(Deserialize)]
+struct LeasePage {
+    revision: i64,
+    leases: Vec<LeaseDetail>,
+    next: Option<i64>,
+    #[serde(default)]
+    incomplete: bool,
 }
 
 impl Client {
@@ -88,11 +129,76 @@ impl Client {
     pub async fn leases(&self) -> Result<Leases, Error> {
         self.execute(&ApiRequest::read("/v1/leases")).await?.json()
     }
+
+    /// Returns the leases whose keys the user may read, each with its remaining TTL and its first key.
+    ///
+    /// They are read in pages, so one that is granted or ends meanwhile may be missing. A node of 0.1.0 takes a
+    /// request for each lease, and gives no first key for one whose keys do not fit in a response.
+    ///
+    /// # Errors
+    /// From a node of 0.1.0, the same as [`Self::leases`].
+    pub async fn lease_details(&self) -> Result<LeaseDetails, Error> {
+        let mut details = match self.read_lease_pages().await {
+            Err(error) if error.code() == ErrorCode::UnknownRoute => self.look_up_each_lease().await?,
+            details => details?,
+        };
+        details.leases.sort_by_key(|lease| lease.ttl);
+        Ok(details)
+    }
+
+    async fn read_lease_pages(&self) -> Result<LeaseDetails, Error> {
+        let mut details = LeaseDetails::default();
+        let mut after: Option<i64> = None;
+        loop {
+            let request = ApiRequest::read("/v1/lease-details").parameter("after", after);
+            let page: LeasePage = self.execute(&request).await?.json()?;
+            details.revision = page.revision;
+            details.leases.extend(page.leases);
+            details.is_incomplete |= page.incomplete;
+            after = page.next;
+            if after.is_none() {
+                return Ok(details);
+            }
+        }
+    }
+
+    async fn look_up_each_lease(&self) -> Result<LeaseDetails, Error> {
+        let Leases { revision, leases: ids } = self.leases().await?;
+        let mut details = LeaseDetails { revision, ..LeaseDetails::default() };
+        for batch in ids.chunks(CONCURRENT_LOOKUPS) {
+            let lookups: Vec<_> = batch.iter().map(|id| self.look_up_lease(*id)).collect();
+            for found in join_all(lookups).await {
+                // Since the listing, a lease may have ended, or got a key that the user may not read.
+                match found {
+                    Ok(lease) => details.leases.push(lease),
+                    Err(Error::PermissionDenied { .. }) => details.is_incomplete = true,
+                    Err(error) if error.code() == ErrorCode::LeaseNotFound => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(details)
+    }
+
+    async fn look_up_lease(&self, id: i64) -> Result<LeaseDetail, Error> {
+        let LeaseStatus { ttl, granted_ttl, keys, .. } = match self.lease_time_to_live(id, true).await {
+            Err(error) if error.code() == ErrorCode::ResponseTooLarge => {
+                self.lease_time_to_live(id, false).await?
+            }
+            status => status?,
+        };
+        Ok(LeaseDetail { id, ttl, granted_ttl, first_key: keys.into_iter().flatten().next() })
+    }
 }
 
 /// Rounds a TTL up to whole seconds, with a minimum of one.
 fn seconds(ttl: Duration) -> i64 {
     i64::try_from(ttl.as_nanos().div_ceil(1_000_000_000)).unwrap_or(i64::MAX).max(1)
+}
+
+/// Deserializes the key of an object.
+fn read_key<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Bytes>, D::Error> {
+    KeyBody::read(source).map(Some)
 }
 
 /// Deserializes the keys from a list of objects.
@@ -160,6 +266,32 @@ mod tests {
         let status = client.lease_time_to_live(7, true).await.unwrap();
         assert_eq!(status.keys.unwrap(), [&b"a"[..], &[0xff][..]]);
         assert_eq!(sent(&node), ["GET /v1/leases/7 ", "GET /v1/leases/7?keys=true "]);
+    }
+
+    #[tokio::test]
+    async fn lease_details_from_an_older_node_survive_changes_to_single_leases() {
+        let node = MockServer::start(|request: &kvorum_mock_server::Request| match request.target.as_str() {
+            "/v1/lease-details" => Step::error(404, "unknown_route"),
+            "/v1/leases" => Step::reply(200, r#"{"revision":5,"leases":[1,2,3,4]}"#),
+            "/v1/leases/1?keys=true" => Step::error(404, "lease_not_found"),
+            "/v1/leases/2?keys=true" => Step::error(403, "permission_denied"),
+            "/v1/leases/3?keys=true" => Step::error(413, "response_too_large"),
+            "/v1/leases/3" => Step::reply(200, r#"{"revision":5,"id":3,"ttl":8,"granted_ttl":9}"#),
+            _ => Step::reply(
+                200,
+                r#"{"revision":5,"id":4,"ttl":2,"granted_ttl":9,"keys":[{"key":"a"},{"key":"b"}]}"#,
+            ),
+        })
+        .await;
+        let client = Client::builder().endpoints([node.addr()]).build().unwrap();
+        let leases = vec![
+            LeaseDetail { id: 4, ttl: 2, granted_ttl: 9, first_key: Some("a".into()) },
+            LeaseDetail { id: 3, ttl: 8, granted_ttl: 9, first_key: None },
+        ];
+        assert_eq!(
+            client.lease_details().await.unwrap(),
+            LeaseDetails { revision: 5, leases, is_incomplete: true }
+        );
     }
 
     #[tokio::test]

@@ -58,7 +58,7 @@ pub use kvorum_api::{
     VersionResponse as VersionInfo,
 };
 pub use kvorum_client_tls::{Tls, TlsFault};
-pub use lease::LeaseStatus;
+pub use lease::{LeaseDetail, LeaseDetails, LeaseStatus};
 pub use list::{ListOptions, Page, Scan};
 pub use lock::{Candidate, HOLD_SUFFIX, Leader, LockOptions, Observer, Ownership};
 pub use loss::{Loss, LossCause};

@@ -35,6 +35,22 @@ fn lease_is_granted_inspected_renewed_and_revoked() {
 }
 
 #[test]
+fn lease_details_start_after_the_given_id() {
+    let t = Fixture::new();
+    for id in [-3, 7] {
+        t.request("POST", "/v1/leases", &json!({"ttl": 600, "id": id}).to_string());
+    }
+    t.request("PUT", "/v1/kv/%FF?lease=7", "v");
+
+    assert_eq!(t.request("GET", "/v1/lease-details", "").json()["leases"][0]["id"], -3);
+    let mut page = t.request("GET", "/v1/lease-details?after=-3&consistency=local", "").json();
+    assert!((1..=600).contains(&page["leases"][0]["ttl"].take().as_i64().unwrap()));
+    let lease = json!({"id": 7, "ttl": null, "granted_ttl": 600, "first_key": {"key_base64": "/w=="}});
+    assert_eq!(page, json!({"revision": 2, "leases": [lease], "incomplete": false}));
+    t.request("GET", "/v1/lease-details?after=x", "").error(400, "invalid_request");
+}
+
+#[test]
 fn lease_id_is_assigned_unless_given() {
     let t = Fixture::new();
     let mut chosen = t.request("POST", "/v1/leases", r#"{"ttl":1}"#).json();

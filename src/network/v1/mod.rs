@@ -10,6 +10,7 @@ pub(super) mod credentials;
 pub(super) mod cursor;
 pub(super) mod history;
 pub(super) mod kv;
+pub(super) mod lease_details;
 pub(super) mod leases;
 pub(super) mod op_json;
 pub(super) mod quotas;

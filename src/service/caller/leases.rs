@@ -16,7 +16,7 @@ use kvorum_core::command::{Command, OutcomeResult, Write};
 use kvorum_core::error::Error;
 use kvorum_core::keyspace::KeyRange;
 use kvorum_core::memory_budget::ResponseReservation;
-use kvorum_mvcc::{ReadError, ResponseBudget, ScanBudget, Store};
+use kvorum_mvcc::{Lease, ReadError, ResponseBudget, ScanBudget, Store};
 use tokio::time::Instant;
 
 use super::Caller;
@@ -266,15 +266,8 @@ impl Caller {
         let request = if keys { Request::LeaseKeys(id) } else { Request::ClusterInfo };
         self.catch_up_and_authorize(request, consistency, deadline).await?;
 
-        // Only the leader knows the renewals that it has deferred.
-        let service = &self.service;
-        let at_leader = match consistency {
-            Consistency::Linearizable => service.leases.deferral.remaining(id, deadline).await?,
-            Consistency::Local => None,
-        };
-
-        let remaining = service.node.state_machine.leases().remaining(id, StdInstant::now());
-        let revision = service.node.revision();
+        let remaining = self.remaining_ttl(id, consistency, deadline).await?;
+        let revision = self.service.node.revision();
         let Some((lease, ttl)) = remaining else {
             return Ok(LeaseStatus {
                 revision,
@@ -286,12 +279,31 @@ impl Caller {
             });
         };
 
-        // The lease may have been granted again in between, with another TTL.
-        let ttl = at_leader.map_or(ttl, |at_leader| at_leader.min(lease.ttl).max(ttl));
-
         let (keys, reservation) =
             if keys { self.read_lease_keys(id, deadline).await? } else { Default::default() };
         Ok(LeaseStatus { revision, id, ttl, granted_ttl: lease.ttl, keys, reservation })
+    }
+
+    /// Returns the live lease `id` and its remaining TTL in seconds. This node must have caught up for `consistency`.
+    pub(super) async fn remaining_ttl(
+        &self,
+        id: i64,
+        consistency: Consistency,
+        deadline: Deadline,
+    ) -> Result<Option<(Lease, i64)>, Error> {
+        // Only the leader knows the renewals that it has deferred.
+        let service = &self.service;
+        let at_leader = match consistency {
+            Consistency::Linearizable => service.leases.deferral.remaining(id, deadline).await?,
+            Consistency::Local => None,
+        };
+
+        let remaining = service.node.state_machine.leases().remaining(id, StdInstant::now());
+        let Some((lease, ttl)) = remaining else { return Ok(None) };
+
+        // The lease may have been granted again in between, with another TTL.
+        let ttl = at_leader.map_or(ttl, |at_leader| at_leader.min(lease.ttl).max(ttl));
+        Ok(Some((lease, ttl)))
     }
 
     /// Returns the keys of lease `id` and their memory reservation, if the caller may read all of them.

@@ -96,6 +96,31 @@ async fn lease_operations_require_permission_on_all_attached_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn lease_details_omit_leases_with_a_key_that_the_user_may_not_read() {
+    let cluster = fast_auth_cluster().bootstrap(1).await;
+    let callers = enable_auth(&cluster).await;
+    let addr = cluster.addr(1);
+    for (id, keys) in (100_usize..).zip(ATTACHED) {
+        cluster.http.post(addr, "/v1/leases", &json!({"id": id, "ttl": 600})).await.ok();
+        for key in keys {
+            let put = json!({"key": base64(&format!("{key}{id}")), "lease": id.to_string()});
+            cluster.http.post(addr, "/v3/kv/put", &put).await.ok();
+        }
+    }
+
+    let all = [json!(null), json!("b/1101"), json!("b/1102"), json!("b/1103"), json!("a104")];
+    for (token, visible) in [(&callers.unprivileged, 1), (&callers.bob, 3), (&callers.root, 5)] {
+        let authorization = format!("Bearer {token}");
+        let headers = [("authorization", authorization.as_str())];
+        let page = cluster.http.call("GET", addr, "/v1/lease-details", &headers, "").await.ok().json();
+        let leases = page["leases"].as_array().unwrap();
+        let keys: Vec<_> = leases.iter().map(|lease| lease["first_key"]["key"].clone()).collect();
+        assert_eq!(keys, all[..visible], "{page}");
+        assert_eq!(page["incomplete"], visible < all.len(), "{page}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn lease_keepalive_stream_checks_write_permission_on_each_renewal() {
     let cluster = fast_auth_cluster().bootstrap(1).await;
     grant_lease_with_key(&cluster).await;

@@ -27,7 +27,7 @@ pub(super) const PUBLIC_ROUTES: [&str; 9] = [
 const LOGOUT: &str = "POST /v1/auth/logout";
 
 /// Routes open to any authenticated user.
-const AUTHENTICATED_ROUTES: [&str; 17] = [
+const AUTHENTICATED_ROUTES: [&str; 18] = [
     "GET /openapi.json",
     "GET /docs",
     "GET /docs/{file}",
@@ -42,6 +42,7 @@ const AUTHENTICATED_ROUTES: [&str; 17] = [
     "GET /v1/revision",
     "GET /v1/backup/status",
     "GET /v1/leases/{id}",
+    "GET /v1/lease-details",
     "POST /v1/leases",
     "POST /v1/batch",
     LOGOUT,

@@ -61,12 +61,33 @@ async fn keep_alive_fails_as_unavailable_after_ttl() {
 }
 
 #[tokio::test]
-async fn list_prints_one_id_per_line() {
-    let listed = || Step::reply(200, r#"{"revision":5,"leases":[7,9]}"#);
-    let (_, captured, _) = run([listed()], &["lease", "list"]).await;
-    assert_eq!(captured.out(), "7\n9\n");
-    let (_, captured, _) = run([listed()], &["lease", "list", "-o", "json"]).await;
-    assert_eq!(captured.out(), "{\"revision\":5,\"leases\":[7,9]}\n");
+async fn list_prints_all_pages_by_remaining_ttl() {
+    let pages = || {
+        let keyed = json!({ "id": -7, "ttl": 28, "granted_ttl": 30, "first_key": { "key": "a\n" } });
+        let empty = json!({ "id": 9, "ttl": 3, "granted_ttl": 5 });
+        [
+            json!({ "revision": 5, "leases": [keyed], "next": -7, "incomplete": true }),
+            json!({ "revision": 5, "leases": [empty], "incomplete": false }),
+        ]
+        .map(|page| Step::reply(200, page.to_string()))
+    };
+    let (exit, captured, sent) = run(pages(), &["lease", "list"]).await;
+    assert_eq!((exit, captured.out()), (Exit::Done, "9\t3 s\n-7\t28 s\ta\\n\n"));
+    assert!(captured.err().contains("may not read"), "{}", captured.err());
+    assert_eq!(sent, ["GET /v1/lease-details", "GET /v1/lease-details?after=-7"]);
+
+    let (_, captured, _) = run(pages(), &["lease", "list", "-o", "json"]).await;
+    let details = json!([
+        { "id": 9, "ttl": 3, "granted_ttl": 5 },
+        { "id": -7, "ttl": 28, "granted_ttl": 30, "first_key": { "key": "a\n" } },
+    ]);
+    assert_eq!(
+        serde_json::from_str::<Value>(captured.out()).unwrap(),
+        json!({ "revision": 5, "leases": [9, -7], "details": details, "incomplete": true })
+    );
+
+    let (_, captured, _) = run(pages(), &["lease", "list", "-o", "table"]).await;
+    assert!(captured.out().contains("FIRST KEY") && captured.out().contains("a\\n"), "{}", captured.out());
 }
 
 #[tokio::test]

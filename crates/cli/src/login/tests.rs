@@ -71,7 +71,8 @@ impl Node {
 
     /// Returns the credentials sent with the last `lease list`.
     fn last_credentials(&self) -> Option<String> {
-        let last = self.server.requests().into_iter().rfind(|request| request.target == "/v1/leases")?;
+        let last =
+            self.server.requests().into_iter().rfind(|request| request.target == "/v1/lease-details")?;
         last.header("authorization").map(str::to_owned)
     }
 }
