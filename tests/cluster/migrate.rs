@@ -4,6 +4,7 @@
 mod cutover;
 mod passwords;
 mod proxy;
+mod undo;
 
 use serde_json::{Value, json};
 

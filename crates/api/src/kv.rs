@@ -2,6 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
+/// ID of the placeholder lease, which leased keys have in the new cluster of a migration until the cutover. It belongs to
+/// no client, so lease listings omit it. It is "migrat" in ASCII, and below the IDs that Kvorum generates.
+pub const MIGRATION_LEASE: i64 = 0x6d69_6772_6174;
+/// TTL of [`MIGRATION_LEASE`] in seconds: 100 years.
+pub const MIGRATION_LEASE_TTL: i64 = 100 * 365 * 24 * 3_600;
+
 /// Result of a put.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

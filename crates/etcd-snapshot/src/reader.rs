@@ -15,9 +15,9 @@ use crate::cursor::{Database, Record, Root};
 use crate::page::{MAX_PAGE_SIZE, META_BYTES, MIN_PAGE_SIZE, Meta};
 use crate::record::{
     ALARM_BUCKET, AUTH_BUCKET, AUTH_ENABLED, AUTH_REVISION, AUTH_WAS_DISABLED, Alarm, Auth, CLUSTER_BUCKET,
-    CLUSTER_VERSION, CONSISTENT_INDEX, Event, FINISHED_COMPACTION, KEY_BUCKET, KeyValue, LEASE_BUCKET, Lease,
-    MEMBERS_BUCKET, META_BUCKET, Member, ROLES_BUCKET, Revision, SCHEDULED_COMPACTION, STORAGE_VERSION, TERM,
-    USERS_BUCKET,
+    CLUSTER_VERSION, CONSISTENT_INDEX, DETACHED_BUCKET, Event, FINISHED_COMPACTION, KEY_BUCKET, KeyValue,
+    LEASE_BUCKET, Lease, MEMBERS_BUCKET, META_BUCKET, Member, ROLES_BUCKET, Revision, SCHEDULED_COMPACTION,
+    STORAGE_VERSION, TERM, USERS_BUCKET,
 };
 use crate::writer::sha256_of;
 
@@ -76,7 +76,7 @@ pub struct Info {
 }
 
 /// The buckets that the reader uses.
-const READ_BUCKETS: [&str; 9] = [
+const READ_BUCKETS: [&str; 10] = [
     KEY_BUCKET,
     LEASE_BUCKET,
     MEMBERS_BUCKET,
@@ -86,6 +86,7 @@ const READ_BUCKETS: [&str; 9] = [
     USERS_BUCKET,
     ROLES_BUCKET,
     ALARM_BUCKET,
+    DETACHED_BUCKET,
 ];
 
 /// Roots of the `READ_BUCKETS` that exist in the database, by name.
@@ -176,6 +177,29 @@ impl Reader {
     /// later event may overwrite or delete such a put. Keys and values share the buffer of their page.
     pub fn keys(&self) -> impl Iterator<Item = Result<(Revision, Event), ReadError>> {
         self.decoded(KEY_BUCKET, event).filter_map(Result::transpose)
+    }
+
+    /// Like [`Self::keys`], but gives the lease `placeholder` to each put whose own lease
+    /// [`Writer::push_detached`](crate::Writer::push_detached) has removed.
+    pub fn keys_with_placeholder(
+        &self,
+        placeholder: i64,
+    ) -> impl Iterator<Item = Result<(Revision, Event), ReadError>> {
+        let mut detached =
+            self.decoded(DETACHED_BUCKET, |record| Ok(revision(record, &record.key)?.0)).peekable();
+        self.keys().map(move |change| -> Result<_, ReadError> {
+            let (at, mut event) = change?;
+
+            // An etcd that has run from the file may have compacted some of those puts.
+            while let Some(next) = detached.next_if(|next| !matches!(next, Ok(later) if *later > at)) {
+                if next? == at
+                    && let Event::Put(put) = &mut event
+                {
+                    put.lease = placeholder;
+                }
+            }
+            Ok((at, event))
+        })
     }
 
     /// Like [`Self::keys`], in reverse order. This suits the database of a running etcd, which soon reuses the pages that

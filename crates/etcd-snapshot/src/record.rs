@@ -27,6 +27,8 @@ pub(crate) const ALARM_BUCKET: &str = "alarm";
 pub(crate) const AUTH_BUCKET: &str = "auth";
 pub(crate) const ROLES_BUCKET: &str = "authRoles";
 pub(crate) const USERS_BUCKET: &str = "authUsers";
+/// Kvorum's own bucket, which etcd ignores: the revisions of the puts whose lease was removed. It sorts after [`BUCKETS`].
+pub(crate) const DETACHED_BUCKET: &str = "migrationDetached";
 
 pub(crate) const CONF_STATE: &str = "confState";
 pub(crate) const CONSISTENT_INDEX: &str = "consistent_index";

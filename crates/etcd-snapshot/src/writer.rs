@@ -19,9 +19,9 @@ use crate::chunks::{Chunk, Chunker};
 use crate::page::{BUCKET_FLAG, FREELIST, Header, Meta, PAGE_SIZE};
 use crate::record::{
     ALARM_BUCKET, AUTH_BUCKET, AUTH_ENABLED, AUTH_REVISION, AUTH_WAS_DISABLED, Alarm, Auth, BUCKETS,
-    CLUSTER_BUCKET, CLUSTER_VERSION, CONF_STATE, CONSISTENT_INDEX, ConfState, Event, FINISHED_COMPACTION,
-    KEY_BUCKET, LEASE_BUCKET, Lease, MEMBERS_BUCKET, META_BUCKET, Member, ROLES_BUCKET, Revision,
-    SCHEDULED_COMPACTION, TERM, USERS_BUCKET,
+    CLUSTER_BUCKET, CLUSTER_VERSION, CONF_STATE, CONSISTENT_INDEX, ConfState, DETACHED_BUCKET, Event,
+    FINISHED_COMPACTION, KEY_BUCKET, LEASE_BUCKET, Lease, MEMBERS_BUCKET, META_BUCKET, Member, ROLES_BUCKET,
+    Revision, SCHEDULED_COMPACTION, TERM, USERS_BUCKET,
 };
 use crate::tree::{Pages, Tree};
 
@@ -130,6 +130,8 @@ pub struct Writer<W = BufWriter<File>> {
     info: SnapshotInfo,
     keys: Tree,
     leases: Tree,
+    /// `None` until a put is detached, so that other snapshots have only etcd's buckets.
+    detached: Option<Tree>,
     last_revision: Option<Revision>,
     last_lease: Option<i64>,
     auth: Auth,
@@ -214,6 +216,7 @@ impl<W: Write> Writer<W> {
             info,
             keys: Tree::default(),
             leases: Tree::default(),
+            detached: None,
             last_revision: None,
             last_lease: None,
             auth: Auth::default(),
@@ -255,6 +258,23 @@ impl<W: Write> Writer<W> {
         };
         self.keys.push(&mut self.pages, &revision.key(is_tombstone), &self.value, 0)?;
         self.last_revision = Some(revision);
+        Ok(())
+    }
+
+    /// Like [`Self::push`], but removes the lease of a put, and records that it had one where only
+    /// [`Reader::keys_with_placeholder`](crate::Reader::keys_with_placeholder) looks.
+    ///
+    /// # Errors
+    /// The same as [`Self::push`].
+    pub fn push_detached(&mut self, revision: Revision, mut event: Event) -> Result<(), WriteError> {
+        let lease = match &mut event {
+            Event::Put(put) => mem::take(&mut put.lease),
+            Event::Delete { .. } => 0,
+        };
+        self.push(revision, &event)?;
+        if lease != 0 {
+            self.detached.get_or_insert_default().push(&mut self.pages, &revision.key(false), &[], 0)?;
+        }
         Ok(())
     }
 
@@ -304,7 +324,7 @@ impl<W: Write> Writer<W> {
 
     /// Writes the remaining pages of all buckets.
     fn finish_trees(self) -> io::Result<(W, Layout)> {
-        let Self { mut pages, info, mut keys, mut leases, auth, alarms, .. } = self;
+        let Self { mut pages, info, mut keys, mut leases, detached, auth, alarms, .. } = self;
         let mut root = Tree::default();
         for name in BUCKETS {
             let tree = match name {
@@ -315,6 +335,11 @@ impl<W: Write> Writer<W> {
             let record = tree.finish_bucket(&mut pages)?;
             root.push(&mut pages, name.as_bytes(), &record, BUCKET_FLAG)?;
         }
+        if let Some(tree) = detached {
+            let record = tree.finish_bucket(&mut pages)?;
+            root.push(&mut pages, DETACHED_BUCKET.as_bytes(), &record, BUCKET_FLAG)?;
+        }
+
         let root = root.finish(&mut pages)?;
         let (out, high_water) = pages.finish();
         Ok((out, Layout { root, high_water }))

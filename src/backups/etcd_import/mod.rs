@@ -10,6 +10,7 @@
 //! - **Leases** restart with their full TTL, as in etcd's own restore, since no client could renew them
 //!   meanwhile. etcd keeps no lease history, so these are the leases at the end of the file. At an earlier
 //!   revision a key may have had a lease that has since expired; it is deleted when the cluster starts.
+//!   In a copy from `kvorum migrate`, each version that had a lease gets [`MIGRATION_LEASE`] instead.
 //! - **Users, roles, and whether authentication is enabled** have no history either. They are imported with a
 //!   new peer key, without which any client could impersonate a member.
 //! - **Alarms** are dropped, because they concern the disks and data of members that no longer exist. Each
@@ -29,6 +30,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use kvorum_api::{MIGRATION_LEASE, MIGRATION_LEASE_TTL};
 use kvorum_config::{KEY_BYTES_CEILING, VALUE_BYTES_CEILING};
 use kvorum_core::auth::{AuthStore, PEER_KEY_PREFIX};
 use kvorum_core::command::MAX_BUMPED_REVISION;
@@ -216,13 +218,13 @@ pub fn build(
     let has_wrong_checksum = snapshot.has_wrong_checksum;
     let mut summary =
         ImportSummary { revision, last_revision, has_wrong_checksum, ..ImportSummary::default() };
-    let leases = snapshot.leases(&mut summary)?;
+    let mut leases = snapshot.leases(&mut summary)?;
     let alarms = snapshot.reader.alarms().map_err(|error| snapshot.unreadable(error))?;
     summary.alarms_skipped = alarms.len();
     let store = Store::open(into, options)?;
     // Load keys first, because that step rejects a directory that already holds a state.
     let oldest = if keeps_history { snapshot.oldest() } else { revision };
-    let ended = snapshot.load_keys(&store, &leases, oldest, &mut summary)?;
+    let ended = snapshot.load_keys(&store, &mut leases, oldest, &mut summary)?;
     // The lease clock starts at zero.
     let live = leases.iter().map(|(id, ttl)| granted(*id, *ttl, 0));
     load_leases(&store, live.chain(ended.into_iter().map(Lease::ended)))?;
@@ -309,11 +311,11 @@ impl<'a> Snapshot<'a> {
     }
 
     /// Loads the keys at the target revision, with their history from `oldest` on. Returns the ids of those
-    /// of their leases that are not among `leases`.
+    /// of their leases that are not among `leases`. Adds the placeholder of a migration to `leases` if keys have it.
     fn load_keys(
         &self,
         store: &Store,
-        leases: &Leases,
+        leases: &mut Leases,
         oldest: i64,
         summary: &mut ImportSummary,
     ) -> Result<BTreeSet<i64>, EtcdImportError> {
@@ -323,7 +325,7 @@ impl<'a> Snapshot<'a> {
         let mut expired = HashMap::new();
 
         let mut last_logged = Instant::now();
-        for event in self.reader.keys() {
+        for event in self.reader.keys_with_placeholder(MIGRATION_LEASE) {
             let (at, event) = event.map_err(|error| self.unreadable(error))?;
             if at.main > summary.revision {
                 break;
@@ -369,6 +371,7 @@ impl<'a> Snapshot<'a> {
             loader.add(at.main, sub, key, record)?;
         }
 
+        keep_for_cutover(&mut expired, leases, summary);
         summary.keys = loader.finish(summary.revision)?;
         summary.keys_skipped = too_large.len();
         summary.keys_expired = expired.len();
@@ -390,6 +393,15 @@ impl<'a> Snapshot<'a> {
             session.commit()?;
         }
         Ok(())
+    }
+}
+
+/// Keeps the keys that have the placeholder of a migration, by moving it from `expired` to the live `leases`.
+fn keep_for_cutover(expired: &mut HashMap<u64, i64>, leases: &mut Leases, summary: &ImportSummary) {
+    // No cutover can follow the restore of an earlier revision, so there the keys would stay for ever.
+    if summary.revision == summary.last_revision && expired.values().any(|id| *id == MIGRATION_LEASE) {
+        expired.retain(|_, id| *id != MIGRATION_LEASE);
+        leases.insert(MIGRATION_LEASE, MIGRATION_LEASE_TTL);
     }
 }
 

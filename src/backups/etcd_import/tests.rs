@@ -13,6 +13,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::store::apply::load_auth_store;
+use crate::store::recovery::force_new_cluster::{bump_revision, leased_keys};
 
 /// The leases in every snapshot. Keys may reference others, which count as expired.
 const LEASES: [i64; 2] = [1, 2];
@@ -246,6 +247,35 @@ fn repeat(store: &Store, changes: Changes) {
     });
     made.unwrap();
     session.commit().unwrap();
+}
+
+#[test]
+fn detached_keys_get_a_placeholder_that_is_live_only_at_the_last_revision() {
+    let mut model = Etcd::new();
+    model.set("released", "v", 1);
+    model.set("held", "v", 2);
+    model.set("plain", "v", 0);
+    model.delete("released");
+    let dir = tempfile::tempdir().unwrap();
+    let file = save(&dir, 0, [], |writer| {
+        for (revision, event) in model.events.clone() {
+            writer.push_detached(revision, event).unwrap();
+        }
+    });
+
+    for (revision, keys, is_ending) in [(5, &["held"][..], false), (4, &["held", "released"][..], true)] {
+        let (_dir, store, summary) = restored(&file, Some(revision));
+        assert_eq!(store.lease_keys(MIGRATION_LEASE, None, 9).unwrap(), keys);
+        assert_eq!(store.lease(MIGRATION_LEASE).unwrap().unwrap().ending, is_ending);
+        assert_eq!(summary.keys_expired, if is_ending { keys.len() } else { 0 });
+    }
+
+    // No cutover can follow a bump either.
+    let (_dir, store, _) = restored(&file, None);
+    assert_eq!(leased_keys(&store).unwrap().live, 0);
+    bump_revision(&store, 0, 1_000).unwrap();
+    assert_eq!(store.lease(MIGRATION_LEASE).unwrap().unwrap().ttl, 60);
+    assert_eq!(leased_keys(&store).unwrap().live, 1);
 }
 
 #[test]

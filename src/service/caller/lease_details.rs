@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use kvorum_api::MIGRATION_LEASE;
 use kvorum_config::RequestClass;
 use kvorum_core::auth::{AuthStore, Principal, Request};
 use kvorum_core::error::Error;
@@ -124,7 +125,7 @@ impl PageReader<'_, '_> {
         let mut page = StoredPage { next, ..StoredPage::default() };
 
         let mut page_bytes = 0;
-        for lease in stored.iter().filter(|lease| !lease.ending) {
+        for lease in stored.iter().filter(|lease| !lease.ending && lease.id != MIGRATION_LEASE) {
             let first_key = self.store.first_lease_key(lease.id, &[])?;
             let bytes = size_of::<LeaseDetail>() + first_key.as_ref().map_or(0, Bytes::len);
             self.budget.count(bytes)?;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant as StdInstant};
 
 use bytes::Bytes;
+use kvorum_api::MIGRATION_LEASE;
 use kvorum_config::RequestClass;
 use kvorum_core::auth::{AuthError, Principal, Request};
 use kvorum_core::command::{Command, OutcomeResult, Write};
@@ -333,7 +334,7 @@ impl Caller {
         Ok((keys?, reservation))
     }
 
-    /// Returns all live leases.
+    /// Returns all live leases, except [`MIGRATION_LEASE`].
     ///
     /// # Errors
     /// [`Error::Auth`] unless the caller may read every key of every lease, [`Error::Unavailable`]
@@ -350,7 +351,9 @@ impl Caller {
         // There may be a million leases, so listing them runs as a scan.
         let ids = node
             .scan(self.flow_key(), self.read_deadline(self.deadline()), move |_, _| {
-                Ok(Arc::new(state_machine.leases().ids()))
+                let mut ids = state_machine.leases().ids();
+                ids.retain(|id| *id != MIGRATION_LEASE);
+                Ok(Arc::new(ids))
             })
             .await?;
 

@@ -279,7 +279,7 @@ pub fn leased_keys(store: &Store) -> Result<LeasedKeys, StorageError> {
                     found.expired += keys.len() as u64;
                     let room = MAX_NAMED - found.first_expired.len();
                     found.first_expired.extend(keys.iter().take(room).cloned());
-                } else {
+                } else if lease.ttl != kvorum_api::MIGRATION_LEASE_TTL {
                     found.live += keys.len() as u64;
                 }
 

@@ -4,6 +4,7 @@
 //! that lease would never notice, and would work beside the next one. Such leases are therefore *retired*. They are not
 //! revoked, because their holders may rely on them until their TTL has passed (I18).
 
+use kvorum_api::MIGRATION_LEASE;
 use kvorum_core::command::RETIRED_LEASES_LEVEL;
 use kvorum_core::error::StorageError;
 use kvorum_mvcc::{Lease, LeaseMark, Store, WriteSession};
@@ -11,12 +12,17 @@ use kvorum_mvcc::{Lease, LeaseMark, Store, WriteSession};
 use super::force_new_cluster::LEASES_PER_BATCH;
 use crate::store::lease_table::{LeaseTime, expiry};
 
+/// The TTL in seconds of a migration's placeholder once no cutover can follow. The leases that it stands for are
+/// unknown, so this is the default of etcd's sessions.
+const ABANDONED_PLACEHOLDER_TTL: i64 = 60;
+
 /// Resets every live lease to its full TTL, because no client could renew it meanwhile. A retired one stays retired.
 pub(super) fn restart_leases(store: &Store) -> Result<(), StorageError> {
     let clock = LeaseTime::load(store)?.renewal_clock();
     update_live_leases(store, |session, lease| {
         let mark = lease.mark.filter(|mark| *mark == LeaseMark::Retired);
-        session.set_lease(Lease { expires_at: expiry(clock, lease.ttl), mark, ..lease });
+        let ttl = if lease.id == MIGRATION_LEASE { ABANDONED_PLACEHOLDER_TTL } else { lease.ttl };
+        session.set_lease(Lease { ttl, expires_at: expiry(clock, ttl), mark, ..lease });
     })
 }
 

@@ -249,7 +249,7 @@ async fn cutover_deletes_the_keys_of_a_lease_that_ends_after_the_last_revision()
 
     assert_eq!(outcome.code, Some(0), "{outcome:?}");
     assert_eq!(migration.leases_of_keys().await, ["plain:0"]);
-    for expected in ["Deleted 1 key whose lease had ended: ended", "can restore a released lock"] {
+    for expected in ["Deleted 1 key whose lease had ended: ended", "lack the original leases"] {
         assert!(outcome.stdout.contains(expected), "{outcome:?}");
     }
 }

@@ -147,7 +147,6 @@ impl Restored {
         let RestoredState { store, origin, verified, mut keys_omitted } = staged;
         let revision = store.revision();
         let keys = count_keys(&store, &ScanBudget::unlimited())?;
-        let leased = leased_keys(&store)?;
 
         // Clients may have seen later revisions in the old cluster, which the new one must not reuse, and may hold locks
         // that it lacks.
@@ -157,6 +156,7 @@ impl Restored {
             retire_leases(&store)?;
             bump_revision(&store, 0, unseen_revision(origin.newest()))?
         };
+        let leased = leased_keys(&store)?;
         let auth_enabled = load_auth_store(&store)?.is_enabled();
         let alarms = store.alarms();
 

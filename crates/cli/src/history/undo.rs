@@ -48,8 +48,8 @@ REV is a revision, as a plain number. TIME is '2026-12-12 14:03' (UTC, or with a
 
 Leased keys, such as locks, belong to running programs: they are listed, but neither restored nor
 deleted. --include-leased restores them one at a time in creation order, so a released lock is held
-again. --include-expired also restores keys whose lease has expired. History from before the
-cutover of `kvorum migrate` has no leases, so its locks are restored as keys that never expire.
+again. --include-expired also restores keys whose lease has expired. All leases from before the
+cutover of `kvorum migrate` count as expired.
 
 The old values are saved under ~/.local/state/kvorum ($XDG_STATE_HOME) until the last write. If the
 undo is interrupted, rerun the same command to finish it, even after a compaction."

@@ -1,7 +1,8 @@
 //! Saves the snapshot from which the new cluster starts: the old cluster's state, without leases.
 //!
 //! The file is an etcd snapshot, which both `kvorum restore` and `etcdutl snapshot restore` accept. No key in
-//! it has a lease, or the new cluster would expire leases on its own while it follows the old one.
+//! it has a lease, or the new cluster would expire leases on its own while it follows the old one. It only
+//! records which versions had one, and `kvorum restore` gives those a placeholder.
 //!
 //! `FILE.part` is the download, and `FILE.new` the rewritten snapshot. Both are removed when the command
 //! ends; `FILE` appears only when complete.
@@ -9,7 +10,7 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use kvorum_etcd_snapshot::{Event, KeyValue, ReadError, SnapshotInfo, WriteError, Writer};
+use kvorum_etcd_snapshot::{ReadError, SnapshotInfo, WriteError, Writer};
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tokio::task::yield_now;
@@ -103,11 +104,7 @@ async fn without_leases(download: &NamedTempFile, rewritten: &NamedTempFile) -> 
     let mut writer = Writer::new(handle(rewritten)?, info).map_err(write_error)?;
     for (change, number) in reader.keys().zip(1_u64..) {
         let (revision, event) = change.map_err(read_error)?;
-        let event = match event {
-            Event::Put(put) => Event::Put(KeyValue { lease: 0, ..put }),
-            Event::Delete { key } => Event::Delete { key },
-        };
-        writer.push(revision, &event).map_err(write_error)?;
+        writer.push_detached(revision, event).map_err(write_error)?;
         if number.is_multiple_of(CHANGES_PER_YIELD) {
             yield_now().await;
         }
@@ -120,7 +117,7 @@ async fn without_leases(download: &NamedTempFile, rewritten: &NamedTempFile) -> 
 
 #[cfg(test)]
 mod tests {
-    use kvorum_etcd_snapshot::{Auth, Lease, Reader, Revision, User};
+    use kvorum_etcd_snapshot::{Auth, Event, KeyValue, Lease, Reader, Revision, User};
 
     use super::*;
 
@@ -181,6 +178,8 @@ mod tests {
         let expected = before.keys().map(Result::unwrap).map(|(at, event)| (at, with_lease(event, 0)));
         let expected: Vec<_> = expected.collect();
         assert_eq!(after.keys().map(Result::unwrap).collect::<Vec<_>>(), expected);
+        let original: Vec<_> = before.keys().map(Result::unwrap).collect();
+        assert_eq!(after.keys_with_placeholder(7).map(Result::unwrap).collect::<Vec<_>>(), original);
 
         drop((download, rewritten));
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);

@@ -191,6 +191,7 @@ impl Side {
     writes! {
         KvClient.txn: TxnRequest, TxnResponse;
         LeaseClient.lease_grant: LeaseGrantRequest, LeaseGrantResponse;
+        LeaseClient.lease_revoke: LeaseRevokeRequest, LeaseRevokeResponse;
         MaintenanceClient.alarm: AlarmRequest, AlarmResponse;
         AuthClient.user_add: AuthUserAddRequest, AuthUserAddResponse;
         AuthClient.user_change_password: AuthUserChangePasswordRequest, AuthUserChangePasswordResponse;
@@ -284,6 +285,11 @@ impl Side {
             }
         }
         Err(Status::aborted("a new stamp was rejected as stale; raise the cluster's --idempotency-ttl"))
+    }
+
+    /// Returns whether the cluster issues stamps, which only Kvorum does.
+    pub(super) async fn issues_stamps(&self) -> Result<bool, Status> {
+        Ok(self.stamp(STAMP_MAX_AGE).await?.is_some())
     }
 
     /// Returns a stamp received less than `max_age` ago, or `None` if the cluster issues none.

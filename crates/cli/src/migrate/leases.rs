@@ -20,7 +20,7 @@ use tonic::{Code, Status};
 
 use super::endpoint::Side;
 use super::leased_keys::LeasedKey;
-use super::replay::{compare, nested};
+use super::replay::{compare, nested, placeholder};
 use crate::failure::Failure;
 use crate::output::pluralize;
 
@@ -119,7 +119,8 @@ async fn look_up(side: &Side, id: i64) -> Result<Option<LeaseStatus>, Status> {
 /// that has ended are deleted instead, because they would otherwise stay forever. Idempotent.
 pub(super) async fn grant(new: &Side, leases: &[Lease], revision: i64) -> Result<(), Status> {
     let granted = stream::iter(leases).map(|lease| grant_one(new, lease, revision));
-    granted.buffer_unordered(MAX_CONCURRENT_LEASES).try_collect().await
+    granted.buffer_unordered(MAX_CONCURRENT_LEASES).try_collect::<()>().await?;
+    placeholder::revoke(new).await
 }
 
 async fn grant_one(new: &Side, lease: &Lease, revision: i64) -> Result<(), Status> {

@@ -10,7 +10,9 @@
 //! against itself, and a batch holds nothing that could make that guard pass again.
 //!
 //! Leases are attached only at the end. Otherwise a leased key would expire whenever this command paused for
-//! longer than the TTL, and shift every later revision.
+//! longer than the TTL, and shift every later revision. Until then, leased keys have a [`placeholder`].
+
+pub(super) mod placeholder;
 
 use std::sync::Arc;
 
@@ -23,6 +25,7 @@ use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 use tonic::Status;
 
+use self::placeholder::Placeholder;
 use super::change_feed::Feed;
 use super::endpoint::{MIGRATION, RESTART_HINT, Side, revision_of};
 use super::leased_keys::LeasedKeys;
@@ -45,6 +48,7 @@ pub(super) struct Replay<'a> {
     /// The last replayed revision.
     pub(super) revision: i64,
     queue: Queue,
+    placeholder: Placeholder,
     /// The leases that the replay has left out.
     pub(super) leased: LeasedKeys,
 }
@@ -152,7 +156,13 @@ impl Queue {
 
 impl<'a> Replay<'a> {
     pub(super) fn new(new: &'a Arc<Side>, revision: i64) -> Self {
-        Self { new, revision, queue: Queue::default(), leased: LeasedKeys::default() }
+        Self {
+            new,
+            revision,
+            queue: Queue::default(),
+            placeholder: Placeholder::default(),
+            leased: LeasedKeys::default(),
+        }
     }
 
     /// Replays all changes up to at least `revision`.
@@ -214,7 +224,7 @@ impl<'a> Replay<'a> {
     /// Fills the queue with the changes that the feed has buffered, and waits for one if the queue is empty.
     async fn fill_queue(&mut self, feed: &mut Feed) -> Result<(), Failure> {
         while !self.queue.is_full() {
-            let (reached, change) = match self.queue.0.last() {
+            let (reached, mut change) = match self.queue.0.last() {
                 None => (self.revision, feed.next().await?),
                 Some(last) => match feed.try_next()? {
                     Some(change) => (last.revision, change),
@@ -235,6 +245,9 @@ impl<'a> Replay<'a> {
             for kv in change.events.iter().filter_map(|event| event.kv.as_ref()) {
                 self.leased.record(kv);
             }
+            let new = self.new;
+            let substituted = self.placeholder.substitute(new, &mut change.events).await;
+            substituted.map_err(|status| replay_failure(new, change.revision, &status))?;
             self.queue.0.push(Step::new(change.revision, change.events, change.bytes));
         }
         Ok(())
@@ -313,11 +326,11 @@ fn key_of(event: &Event) -> Option<Bytes> {
 
 fn operation(event: Event) -> Option<pb::RequestOp> {
     let is_deletion = is_deletion(&event);
-    let KeyValue { key, value, .. } = event.kv?;
+    let KeyValue { key, value, lease, .. } = event.kv?;
     let request = if is_deletion {
         Request::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() })
     } else {
-        Request::RequestPut(pb::PutRequest { key, value, ..Default::default() })
+        Request::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })
     };
     Some(pb::RequestOp { request: Some(request) })
 }

@@ -124,8 +124,8 @@ impl Summary {
             lines.push(format!("Deleted {keys} whose lease had ended: {}{more}", named.join(", ")));
         }
         lines.push(format!(
-            "The history and the backups from before revision {} have no leases: `kvorum undo` to such a \
-             revision can restore a released lock, which then never expires.",
+            "The history and the backups from before revision {} lack the original leases: restoring \
+             such a backup brings back locks that nobody holds.",
             self.verified.first_revision_with_leases
         ));
 

@@ -48,10 +48,10 @@ fn large_revision_fits_one_txn_in_order() {
 }
 
 #[test]
-fn replay_txn_is_idempotent_and_omits_lease() {
+fn replay_txn_is_idempotent_and_keeps_the_substituted_lease() {
     let txn = replay_txn(9, vec![event(EventType::Put, "a"), event(EventType::Delete, "b")]);
     let Some(Request::RequestPut(put)) = &txn.success[0].request else { panic!("{txn:?}") };
-    assert_eq!((&put.key[..], &put.value[..], put.lease), (&b"a"[..], &b"v"[..], 0));
+    assert_eq!((&put.key[..], &put.value[..], put.lease), (&b"a"[..], &b"v"[..], 7));
     assert!(matches!(txn.success[1].request, Some(Request::RequestDeleteRange(_))));
     let [condition] = &txn.compare[..] else { panic!("{txn:?}") };
     assert_eq!(condition.target_union, Some(TargetUnion::ModRevision(9)));
