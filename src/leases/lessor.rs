@@ -59,6 +59,9 @@ pub(super) trait Leader: Send + Sync {
     /// Returns the renewals that this node has acknowledged without logging them.
     fn deferred(&self) -> &DeferredRenewals;
 
+    /// Returns whether the `CORRUPT` alarm keeps leases from expiring.
+    fn is_frozen(&self) -> bool;
+
     /// Returns what there is disk space for.
     fn space(&self) -> SpaceFor;
 
@@ -162,7 +165,11 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
                 continue;
             }
 
-            // Ticks that can delete nothing would only fill the log.
+            // Ticks that can delete nothing would only fill the log. The clock runs on, so that a lease's remaining TTL
+            // still shows whether it is renewed.
+            if self.node()?.is_frozen() {
+                (upcoming.first_expiry, upcoming.has_ending) = (None, false);
+            }
             let space = self.node()?.space();
             let is_overdue = upcoming.first_expiry.is_some_and(|first| first <= upcoming.time.clock);
             if (upcoming.has_ending && space != SpaceFor::Everything)

@@ -208,6 +208,10 @@ impl Leader for Arc<Leases> {
         self.deferral.deferred()
     }
 
+    fn is_frozen(&self) -> bool {
+        self.node.state_machine.mvcc().alarm_of(AlarmKind::Corrupt).is_some()
+    }
+
     fn space(&self) -> SpaceFor {
         let needed = self.node.state_machine.mvcc().copied_bytes().saturating_add(MIN_EXPIRY_BYTES);
         let limits = self.consensus.space_limits.get();
@@ -245,15 +249,6 @@ impl Leader for Arc<Leases> {
         expired: Vec<i64>,
         renewed: Vec<i64>,
     ) -> Result<(), ForwardError> {
-        // While the alarm is active the tick would expire nothing, and would be proposed again immediately.
-        if !expired.is_empty()
-            && let Some(alarm) = self.node.state_machine.mvcc().alarm_of(AlarmKind::Corrupt)
-        {
-            return Err(ForwardError::Unavailable(format!(
-                "cannot expire leases while the alarm {alarm} is active"
-            )));
-        }
-
         let extra_grace = if self.node.feature_level() >= EXTRA_GRACE_LEVEL { time.extra_grace } else { 0 };
         self.propose(Write::LeaseTick { term, clock: time.clock, expired, renewed, extra_grace }).await
     }

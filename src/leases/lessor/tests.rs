@@ -19,6 +19,7 @@ struct FakeNode {
     /// The term in which the log appends entries.
     log_term: AtomicU64,
     has_quorum: AtomicBool,
+    is_frozen: AtomicBool,
     has_waited_for_space: AtomicBool,
     space: Mutex<SpaceFor>,
     confirmed: AtomicUsize,
@@ -92,6 +93,10 @@ impl Leader for Arc<FakeNode> {
 
     fn deferred(&self) -> &DeferredRenewals {
         &self.deferred
+    }
+
+    fn is_frozen(&self) -> bool {
+        self.is_frozen.load(Ordering::SeqCst)
     }
 
     fn space(&self) -> SpaceFor {
@@ -220,6 +225,20 @@ fn expiry_waits_for_disk_space_while_the_clock_runs() {
         until(|| node.leases.get(1).is_none() && node.ticks.lock().last() == Some(&0)).await;
         assert!(node.leases.get(2).is_some());
         *node.space.lock() = SpaceFor::Everything;
+        until(|| node.has_no_leases()).await;
+        lessor.task.abort();
+    });
+}
+
+#[test]
+fn clock_runs_past_a_due_lease_while_an_alarm_blocks_expiry() {
+    run_test(async {
+        let node = FakeNode::new(1, [(1, 0)]);
+        node.is_frozen.store(true, Ordering::SeqCst);
+        let lessor = start(&node, ServerState::Leader, 1);
+        until(|| node.leases.clock() > 100).await;
+        assert!(node.ticks.lock().iter().all(|count| *count == 0));
+        node.is_frozen.store(false, Ordering::SeqCst);
         until(|| node.has_no_leases()).await;
         lessor.task.abort();
     });
