@@ -4,10 +4,13 @@
 mod cutover;
 mod passwords;
 mod proxy;
+mod renewal_process;
+mod renewals;
 mod undo;
 
 use serde_json::{Value, json};
 
+use self::renewal_process::RenewalProcess;
 use crate::cli::Cli;
 use crate::support::cluster::{Builder, TestCluster};
 
@@ -64,7 +67,9 @@ async fn migration_preserves_revisions_history_and_leases() {
     let (keys, revision) = (old.scan(1, "k-", "linearizable").await, old.converge().await.revision);
     let to = etcd_addr(&new).await;
     let migrate = ["migrate", "--from", &from, "--to", &to, "--cutover", "--json"];
-    let report: Value = serde_json::from_str(&cli.ok(&migrate).await).unwrap();
+    let report = cli.ok(&migrate).await;
+    let _renewals = RenewalProcess::named_in(&report);
+    let report: Value = serde_json::from_str(&report).unwrap();
     assert_eq!((&report["cutover_revision"], &report["leases"]), (&json!(revision), &json!(1)), "{report}");
     assert_eq!((keys.len(), &report["keys"]), (301, &json!(302)));
 

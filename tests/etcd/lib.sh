@@ -228,6 +228,17 @@ start_cluster() {
     if [[ $2 == etcd-* ]]; then start_etcd "$1" "${2#etcd-}" "${@:3}"; else start_kvorum "$@"; fi
 }
 
+# track_renewals SUMMARY_FILE: lets stop_all end the process that a cutover leaves behind to renew leases.
+track_renewals() {
+    RENEWALS_PID=$(sed -n 's/^Process \([0-9]*\) .*/\1/p' "$1")
+    [[ -z $RENEWALS_PID ]] || PIDS+=("$RENEWALS_PID")
+}
+
+# has_expired PORT LEASE
+has_expired() {
+    [[ $(etcdctl --endpoints "127.0.0.1:$1" lease timetolive "$2") == *'already expired'* ]]
+}
+
 # add_root BASE PASSWORD: creates the root user with the root role, a prerequisite for enabling authentication.
 add_root() {
     etcdctl --endpoints "127.0.0.1:$1" user add "root:$2" && etcdctl --endpoints "127.0.0.1:$1" user grant-role root root

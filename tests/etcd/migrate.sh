@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Tests `kvorum migrate` with cutover: from etcd 3.4 to Kvorum, from a three-member etcd to Kvorum, and
-# from that Kvorum back to etcd. Keys must keep their revisions and leases, and users their passwords.
+# from that Kvorum back to etcd. Keys must keep their revisions and leases, and users their passwords. A lock
+# must be held in the new cluster for as long as the old one renews it.
 #
 #   tests/etcd/migrate.sh BINARY [VERSION]
 #
@@ -63,7 +64,7 @@ write_until_frozen() {
 # start_migration FROM TO FILE [OPTION...]: starts a migration, which saves a snapshot and waits for the new
 # cluster.
 start_migration() {
-    spawn_group "$BINARY" migrate --from "$1" --to "127.0.0.1:$2" --save "$3" --cutover "${@:4}"
+    spawn_group "$BINARY" migrate --from "$1" --to "127.0.0.1:$2" --save "$3" --cutover "${@:4}" >"$WORK/summary"
     until_true 'the snapshot is saved' test -s "$3" || fail 'no snapshot was saved'
 }
 
@@ -71,10 +72,34 @@ start_migration() {
 # the old cluster rejects writes.
 finish_migration() {
     wait_groups || fail 'the migration failed'
+    track_renewals "$WORK/summary"
     diff <(ctl "$2" lease timetolive "$LEASE_ID" --keys | sed 's/remaining([0-9]*s)//') \
         <(printf 'lease %s granted with TTL(900s), , attached keys([kept])\n' "$LEASE_ID") || fail 'the lease differs'
     diff <(leases "$2") - <<<"$LEASES" || fail 'the leases of the keys differ'
     if ctl "$1" put late x; then fail 'the old cluster still accepts writes'; fi
+}
+
+# hold_lease NAME ENDPOINTS: grants a short lease, and renews it from now on at those endpoints of the cluster NAME.
+hold_lease() {
+    HELD_ID=$(etcdctl --endpoints "$2" lease grant 6 | cut -d ' ' -f 2)
+    start_node "$1" holder etcdctl --endpoints "$2" lease keep-alive "$HELD_ID"
+}
+
+# check_renewals NAME COUNT NEW: checks that the new cluster keeps the held lease until the COUNT nodes of NAME stop.
+# The first of several stops early, while the others still renew.
+check_renewals() {
+    local node=0 unrenewed log
+    (($2 == 1)) || kill_node "$1" $((node++))
+    unrenewed=$(ctl "$3" lease grant 15 | cut -d ' ' -f 2)
+    until_true 'a longer lease expires' has_expired "$3" "$unrenewed" || fail 'a lease does not expire'
+    if has_expired "$3" "$HELD_ID"; then fail 'a lease has expired that the old cluster still renews'; fi
+
+    for ((; node < $2; node++)); do kill_node "$1" "$node"; done
+    log=$(sed -n 's/^Process .* its end in //p' "$WORK/summary")
+    DEADLINE=60 until_true 'the renewals end' grep 'after a last one' "$log" || fail "the renewals go on: $(<"$log")"
+    forget "$RENEWALS_PID"
+    until_true 'the held lease expires' has_expired "$3" "$HELD_ID" || fail 'the held lease outlives the old cluster'
+    kill_node "$1" holder || true
 }
 
 # logs_in PORT USER PASSWORD: unlike etcdctl, this also sends an empty password.
@@ -106,6 +131,7 @@ migrate_from_etcd() {
     LEASE_ID=$(ctl "$OLD" lease grant 900 | cut -d ' ' -f 2)
     ctl "$OLD" put kept v --lease "$LEASE_ID"
 
+    hold_lease old "$(endpoints "$OLD" "$2")"
     start_migration "$(endpoints "$OLD" "$2")" "$NEW" "$WORK/old.db"
     fill "$OLD" meanwhile
     ctl "$OLD" user add eve:eve
@@ -123,6 +149,7 @@ migrate_from_etcd() {
     # A frozen etcd still serves reads.
     diff <(state "$OLD") <(state "$NEW") || fail 'the keys of the new cluster differ'
     diff <(ctl "$OLD" user list) <(ctl "$NEW" user list) || fail 'the users of the new cluster differ'
+    check_renewals old "$2" "$NEW"
     check_passwords "$NEW" bob:bob:second eve::eve
 }
 
@@ -139,6 +166,7 @@ fill "$NEW" here
 state "$NEW" >"$WORK/expected"
 # The exported token is meant for Kvorum. The etcd would reject and log it.
 token=$WORK/new-0/operator-token
+hold_lease new "127.0.0.1:$NEW"
 KVORUM_TOKEN_FILE=$token start_migration "127.0.0.1:$NEW" "$BACK" "$WORK/new.db" --from-token-file "$token"
 ctl "$NEW" put last value
 ctl "$NEW" user add ann:ann
@@ -153,6 +181,7 @@ finish_migration "$NEW" "$BACK"
 diff "$WORK/expected" <(state "$BACK" | grep -v "\"$(printf last | base64)\"") || fail 'the keys differ after migrating back to etcd'
 [[ $(ctl "$BACK" get last --print-value-only) == value ]] || fail 'the last change is missing'
 ctl "$BACK" user get watcher | grep 'Roles: kvorum:monitoring' || fail 'the new user or its role is missing'
+check_renewals new 1 "$BACK"
 check_passwords "$BACK" bob:second:third eve::eve ann::ann
 ! grep -qF -f "$token" "$WORK/back-0.log" || fail 'the token was sent to etcd'
 say 'round trip preserved all keys, revisions, leases, users and passwords'

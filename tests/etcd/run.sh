@@ -163,6 +163,13 @@ migrations() {
     ETCD_BASE_PORT=$BASE_PORT run_interruptible "$ETCD_TESTS/migrate.sh" "$BINARY" "$1"
 }
 
+patroni_migration() {
+    local name='migration under Patroni, in the wrong order' skip_reason
+    skip_reason=$(postgres_blocker)
+    [[ -z $skip_reason ]] || { skip "$name" "$skip_reason" && return; }
+    ETCD_BASE_PORT=$BASE_PORT part "$name" run_interruptible "$ETCD_TESTS/patroni.sh" "$BINARY" --migrate
+}
+
 restored_data_dirs() {
     ETCD_BASE_PORT=$BASE_PORT run_interruptible "$ETCD_TESTS/restored.sh" "$BINARY"
 }
@@ -202,6 +209,7 @@ if [[ $BINARY != etcd-* ]]; then
     for version in 3.4 3.5 "${OTHER_VERSIONS[@]}"; do
         part "leases of a snapshot in etcd $version" snapshot_leases "$version"
     done
+    patroni_migration
     part 'data directories restored by etcd' restored_data_dirs
     dns_discovery
 fi

@@ -13,6 +13,7 @@ use tonic::Status;
 use tonic::transport::Endpoint;
 
 use super::proxy::{self, Call};
+use super::renewal_process::RenewalProcess;
 use super::{etcd_addr, with_grpc};
 use crate::cli::Cli;
 use crate::support::cluster::TestCluster;
@@ -31,6 +32,7 @@ pub(super) struct Outcome {
     pub(super) code: Option<i32>,
     pub(super) stdout: String,
     pub(super) stderr: String,
+    pub(super) renewals: Option<RenewalProcess>,
 }
 
 impl Outcome {
@@ -74,10 +76,17 @@ impl Migration {
         F: Future<Output = Call> + Send + 'static,
     {
         let from = proxy::start(&self.from, hook).await;
-        let args = [&["migrate", "--from", &from, "--to", &self.to, "--cutover"], options].concat();
+        self.cut_over_from(&from, options).await
+    }
+
+    /// Cuts over with `from` as the endpoints of the old cluster.
+    pub(super) async fn cut_over_from(&self, from: &str, options: &[&str]) -> Outcome {
+        let args = [&["migrate", "--from", from, "--to", &self.to, "--cutover"], options].concat();
         let output = Cli::new(&self.old).output(&args, b"").await;
-        let text = |bytes| String::from_utf8(bytes).unwrap();
-        Outcome { code: output.status.code(), stdout: text(output.stdout), stderr: text(output.stderr) }
+        let stdout = String::from_utf8(output.stdout).unwrap();
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        let renewals = RenewalProcess::named_in(&stdout).or_else(|| RenewalProcess::named_in(&stderr));
+        Outcome { code: output.status.code(), stdout, stderr, renewals }
     }
 
     /// Returns each key of the new cluster as `KEY:LEASE`.
@@ -191,6 +200,7 @@ async fn cutover_fails_and_stays_frozen_if_a_lease_lacks_keys() {
         assert!(outcome.stderr.contains(expected), "{outcome:?}");
     }
     assert_gives_safe_order(&outcome.stderr);
+    assert!(outcome.renewals.as_ref().is_some_and(RenewalProcess::is_running), "the operator may go on");
     assert!(migration.is_frozen().await);
 }
 
@@ -273,7 +283,10 @@ async fn cutover_accepts_a_lease_that_expires_before_it_is_verified() {
     migration.to = proxy::start(&direct, await_expiry).await;
     let shorten = async |mut call: Call| {
         if call.method == "LeaseTimeToLive" {
-            call.edit_response(|response: &mut pb::LeaseTimeToLiveResponse| response.granted_ttl = 2);
+            call.edit_response(|response: &mut pb::LeaseTimeToLiveResponse| {
+                response.granted_ttl = 2;
+                response.ttl = 0;
+            });
         }
         call
     };

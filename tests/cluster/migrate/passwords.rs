@@ -176,6 +176,78 @@ async fn password_of_the_migrating_user_is_copied_last_even_if_the_response_is_l
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leases_are_renewed_with_the_password_that_the_cutover_has_set() {
+    let migration = with_auth(&["lease grant 10m --id 1", "put lock v --lease 1"]).await;
+    change_password(&migration.from, "root").await;
+    let outcome = migration.cut_over_from(&migration.from, &CHANGED_LOGINS).await;
+    let renewals = outcome.renewals.as_ref().unwrap();
+    let command_line = renewals.command_line();
+    assert!(command_line.contains("migrate") && !command_line.contains("-password"), "{command_line}");
+
+    renewals.signal("TERM");
+    let end = renewals.wait_for_end().await;
+    assert!(end.contains("after a last one of each lease: they were interrupted"), "{end}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leases_are_renewed_after_the_cutover_has_ended_the_token_of_the_command() {
+    let migration = with_auth(&["lease grant 10m --id 1", "put lock v --lease 1"]).await;
+    change_password(&migration.from, "root").await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, log_in(&migration.to, "root", "root-password").await.unwrap()).unwrap();
+    let logins = ["--from-user", "root:fresh-password", "--token-file", file.path().to_str().unwrap()];
+    let outcome = migration.cut_over_from(&migration.from, &logins).await;
+
+    let renewals = outcome.renewals.as_ref().unwrap();
+    renewals.signal("TERM");
+    let end = renewals.wait_for_end().await;
+    assert!(end.contains("after a last one of each lease"), "{end}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn renewals_that_the_old_cluster_rejects_end_with_an_error() {
+    let migration = with_auth(&["lease grant 10m --id 1", "put lock v --lease 1"]).await;
+    let has_expired = Arc::new(AtomicBool::new(false));
+    let seen = Arc::clone(&has_expired);
+    let expire_token = move |mut call: Call| {
+        if seen.load(Ordering::Relaxed) {
+            call.response = Err(Status::unauthenticated("etcdserver: invalid auth token"));
+        }
+        async { call }
+    };
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, log_in(&migration.from, "root", "root-password").await.unwrap()).unwrap();
+    let logins = ["--from-token-file", file.path().to_str().unwrap(), "--user", "root:root-password"];
+    let outcome = migration.cut_over(&logins, expire_token).await;
+
+    has_expired.store(true, Ordering::Relaxed);
+    let end = outcome.renewals.as_ref().unwrap().wait_for_end().await;
+    assert!(end.contains("the old cluster rejects the login"), "{end}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cutover_is_aborted_if_it_would_lose_the_login_that_renews_leases() {
+    let commands =
+        ["lease grant 10m --id 1", "user add admin --new-password leaked-password", "user grant admin root"];
+    let migration = with_auth(&commands).await;
+    change_password(&migration.from, "admin").await;
+    let cut_over = async |user: &str| {
+        migration.cut_over_from(&migration.from, &["--from-user", "root:root-password", "--user", user]).await
+    };
+
+    let aborted = cut_over("admin:leaked-password").await;
+    assert_eq!(aborted.code, Some(4), "{aborted:?}");
+    for expected in ["would replace the password of admin", "accepts writes again"] {
+        assert!(aborted.stderr.contains(expected), "{aborted:?}");
+    }
+
+    // The hint helps.
+    change_password(&migration.to, "admin").await;
+    let completed = cut_over("admin:fresh-password").await;
+    assert_eq!(completed.code, Some(0), "{completed:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn password_of_the_migrating_user_that_is_rejected_fails_the_cutover() {
     let mut migration = with_auth(&[]).await;
     change_password(&migration.from, "root").await;

@@ -113,7 +113,7 @@ async fn forward(request: Request<Incoming>, mut upstream: SendRequest<Body>, ho
             return status.into_http();
         }
     }
-    if matches!(method.as_str(), "Watch" | "Snapshot" | "Unknown") {
+    if matches!(method.as_str(), "Watch" | "LeaseKeepAlive" | "Snapshot" | "Unknown") {
         return upstream.send_request(request.map(Body::new)).await.unwrap().map(Body::new);
     }
 

@@ -15,7 +15,7 @@ use super::auth_steps::{AuthState, Step, User, apply_step, steps};
 use super::endpoint::{MIGRATION, Side, is_login_rejected};
 use super::passwords::{PasswordReader, Passwords, auth_revision};
 use crate::auth::ROOT;
-use crate::credential_args::Credentials;
+use crate::credential_args::{Credentials, Password};
 use crate::failure::{Exit, Failure};
 use crate::output::Io;
 
@@ -101,6 +101,45 @@ impl AuthSync {
             self.report.copied_passwords.insert(user);
         }
         Ok(())
+    }
+
+    /// Returns the credentials that `new` will need after [`Self::finish`], if the current ones may then fail.
+    ///
+    /// # Errors
+    /// A [`Failure`] if the command knows no such password, or a request fails.
+    pub(super) async fn later_credentials(
+        &self,
+        old: &Side,
+        new: &Side,
+    ) -> Result<Option<Credentials>, Failure> {
+        let will_match = |name: &str, password: &Password| {
+            let hash = self.deferred.get(name).map(|deferred| String::from_utf8_lossy(&deferred.hash));
+            hash.is_some_and(|hash| bcrypt::verify(password.text(), &hash).unwrap_or(false))
+        };
+        let Some(names) = list(self.deferred.keys()) else { return Ok(None) };
+        let will_work =
+            matches!(new.credentials(), Credentials::User { name, password } if will_match(name, password));
+        if will_work || !is_enabled(new).await.map_err(|status| new.failure(&status))? {
+            return Ok(None);
+        }
+
+        // The old cluster's password goes to the new one only if it is about to be that user's there too.
+        match (old.credentials(), new.credentials()) {
+            (Credentials::User { password, .. }, Credentials::User { name, .. })
+                if will_match(name, password) =>
+            {
+                return Ok(Some(Credentials::User { name: name.clone(), password: password.clone() }));
+            }
+            (login @ Credentials::User { .. }, Credentials::Token(_)) => return Ok(Some(login.clone())),
+            _ => {}
+        }
+        let message = format!(
+            "the cutover would replace the password of {names} in the new cluster, and might then renew no leases there"
+        );
+        Err(Failure::new(Exit::ConditionFailed, MIGRATION, message).hint(
+            "give that user its current password in the new cluster with `etcdctl user passwd`, and run this again \
+             with that password in --user",
+        ))
     }
 
     /// Returns the warning that names the users whose password [`Self::finish`] has not set, if there are any.

@@ -55,11 +55,11 @@ pub(super) const RESTART_HINT: &str =
     "take a new snapshot with --save; combined with --to, it buffers all changes until the new cluster is up";
 
 /// A channel that attaches the auth token to each request.
-type AuthChannel = InterceptedService<Channel, AuthToken>;
+pub(super) type AuthChannel = InterceptedService<Channel, AuthToken>;
 
 /// Interceptor that attaches the auth token, if there is one.
 #[derive(Clone, Default)]
-struct AuthToken(Option<AsciiMetadataValue>);
+pub(super) struct AuthToken(Option<AsciiMetadataValue>);
 
 impl AuthToken {
     fn new(token: &str) -> Result<Self, Status> {
@@ -92,6 +92,11 @@ fn is_auth_error(status: &Status) -> bool {
 pub(super) fn is_login_rejected(status: &Status) -> bool {
     status.message().starts_with("etcdserver: authentication failed")
         || status.message().starts_with("auth: authentication failed")
+}
+
+/// Returns whether a request failed because its auth token is no longer valid.
+pub(super) fn is_token_rejected(status: &Status) -> bool {
+    status.code() == Code::Unauthenticated || status.message().ends_with("auth store is old")
 }
 
 impl Interceptor for AuthToken {
@@ -174,6 +179,11 @@ impl Side {
     /// Returns the credentials with which requests are sent.
     pub(super) fn credentials(&self) -> &Credentials {
         &self.login.credentials
+    }
+
+    /// Returns whether those credentials are withheld from etcd.
+    pub(super) fn has_login_for_kvorum(&self) -> bool {
+        self.login.is_for_kvorum
     }
 
     calls! {
@@ -316,20 +326,31 @@ impl Side {
         let deadline = Instant::now() + retry_timeout;
         loop {
             let failovers = self.failovers();
-            let attempt = async {
-                let channel = self.authenticated_channel().await?;
-                send(channel).await
-            };
-            let status = match timeout(ATTEMPT_TIMEOUT, Box::pin(attempt)).await {
-                Ok(Ok(response)) => return Ok(response.into_inner()),
-                Ok(Err(status)) => status,
-                Err(_) => timed_out(),
+            let status = match self.attempt(ATTEMPT_TIMEOUT, &send).await {
+                Ok(response) => return Ok(response.into_inner()),
+                Err(status) => status,
             };
             if !self.is_retryable(&status) || Instant::now() >= deadline {
                 return Err(status);
             }
             self.fail_over(failovers).await;
         }
+    }
+
+    /// Sends a request to the current node once. `limit` includes the login.
+    pub(super) async fn attempt<T, F>(
+        &self,
+        limit: Duration,
+        send: impl FnOnce(AuthChannel) -> F,
+    ) -> Result<T, Status>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        let attempt = async {
+            let channel = self.authenticated_channel().await?;
+            send(channel).await
+        };
+        timeout(limit, Box::pin(attempt)).await.unwrap_or_else(|_| Err(timed_out()))
     }
 
     /// Returns an authenticated channel to the current node.
@@ -395,13 +416,21 @@ impl Side {
         sleep(FAILOVER_BACKOFF).await;
     }
 
+    /// Discards the auth token if `status` says that it has expired, and a login can replace it. Returns whether it did.
+    pub(super) fn discard_expired_token(&self, status: &Status) -> bool {
+        let is_discarded =
+            is_token_rejected(status) && matches!(self.login.credentials, Credentials::User { .. });
+        if is_discarded {
+            *self.auth_token() = None;
+        }
+        is_discarded
+    }
+
     /// Returns whether a retry may succeed. Discards the auth token if it has expired.
     pub(super) fn is_retryable(&self, status: &Status) -> bool {
         let code = status.code();
         let message = status.message();
-        let is_token_expired = code == Code::Unauthenticated || message.ends_with("auth store is old");
-        if is_token_expired && matches!(self.login.credentials, Credentials::User { .. }) {
-            *self.auth_token() = None;
+        if self.discard_expired_token(status) {
             return true;
         }
         if TlsFault::from_error(status).is_some_and(|fault| fault.is_permanent()) {
@@ -414,10 +443,15 @@ impl Side {
             || (code == Code::ResourceExhausted && message == "etcdserver: too many requests")
     }
 
+    /// Describes a request that has failed at the current node.
+    pub(super) fn describe(&self, status: &Status) -> String {
+        format!("{} at {}: {}", self.name, self.node().0, describe_status(status))
+    }
+
     /// Converts the status of a failed request into a [`Failure`] with a hint.
     pub(super) fn failure(&self, status: &Status) -> Failure {
         let fault = TlsFault::from_error(status);
-        let message = format!("{} at {}: {}", self.name, self.node().0, describe_status(status));
+        let message = self.describe(status);
         if let Some(fault) = fault {
             let hint = if matches!(fault, TlsFault::CertificateRequired | TlsFault::CertificateRejected(_)) {
                 "pass a client certificate for the old cluster with --from-cert and --from-key, and for the new one with --cert and --key"

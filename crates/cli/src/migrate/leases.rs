@@ -91,7 +91,7 @@ impl fmt::Display for Difference {
 
 /// Reads the leases of `keys`, and all others of the old cluster. It must be frozen.
 ///
-/// The shortest come last, because no client renews a lease in the new cluster until the cutover is complete.
+/// The shortest come last, so that they are least exposed to the load of the other grants.
 pub(super) async fn read(old: &Side, mut keys: BTreeMap<i64, Vec<LeasedKey>>) -> Result<Vec<Lease>, Status> {
     for listed in old.lease_leases(pb::LeaseLeasesRequest {}).await?.leases {
         keys.entry(listed.id).or_default();
@@ -104,6 +104,11 @@ pub(super) async fn read(old: &Side, mut keys: BTreeMap<i64, Vec<LeasedKey>>) ->
     let mut leases: Vec<_> = leases.buffered(MAX_CONCURRENT_LEASES).try_collect().await?;
     leases.sort_by_key(|lease| Reverse(lease.status.map(|status| status.ttl)));
     Ok(leases)
+}
+
+/// Returns the ID and the TTL in seconds of each lease that is to be granted.
+pub(super) fn ttls(leases: &[Lease]) -> Vec<(i64, i64)> {
+    leases.iter().filter_map(|lease| Some((lease.id, lease.ttl()?))).collect()
 }
 
 /// Returns the status of a lease, or `None` if it does not exist.

@@ -11,7 +11,8 @@
 //! cluster keeps serving, and the next run resumes from where the new one is.
 //!
 //! The old cluster's leases are not revoked either, because its waiters would then get the locks. It goes on
-//! renewing them until the operator stops it, so the summary gives the order in which to switch clients.
+//! renewing them until the operator stops it, so a second process renews them in the new one too ([`renewals`]). That
+//! process can be killed or cut off, so the summary still gives the safe order in which to switch clients.
 
 mod auth;
 mod auth_steps;
@@ -23,6 +24,7 @@ mod endpoint;
 mod leased_keys;
 mod leases;
 mod passwords;
+mod renewals;
 mod replay;
 mod summary;
 mod verify;
@@ -41,6 +43,7 @@ use self::auth::AuthSync;
 use self::change_feed::Feed;
 use self::endpoint::{Login, MIGRATION, OLD_CLUSTER, RESTART_HINT, RETRY_TIMEOUT, Side};
 use self::leases::{Lease, Verdict};
+use self::renewals::{Launch, Renewals};
 use self::replay::Replay;
 use self::summary::{STILL_RENEWS, Summary, VerifiedLeases, switch_order};
 use self::verify::{Comparison, KeyCount, check_count, count_keys};
@@ -68,7 +71,7 @@ const NO_PANIC: &str = "the lock is never held across a panic";
 pub(crate) const HELP: &str = help!(
     "  kvorum migrate --from 10.0.0.1:2379 --to 10.0.1.1:2379 --save etcd.db
   kvorum migrate --from 10.0.0.1:2379,10.0.0.2:2379 --to 10.0.1.1:2379
-  kvorum migrate --from 10.0.0.1:2379 --to 10.0.1.1:2379 --cutover
+  kvorum migrate --from 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 --to 10.0.1.1:2379 --cutover
 
 Either side can be etcd or Kvorum; use the addresses of the etcd API port.
 
@@ -83,12 +86,14 @@ version and mod revision. If the cutover fails, the old cluster is unfrozen and 
 before. If it fails after the leases are granted, it stays frozen, and the command shows how to
 go on or back.
 
-The old cluster still renews leases, so a lock could have a holder in each cluster. Once the
-cutover has succeeded, in either direction:
+The old cluster still renews leases. The cutover leaves a background process, which renews them
+in the new cluster too, and once more when the old one falls silent. List all members in --from.
+If that process is killed or cut off, a lock can have a holder in each cluster, so keep this
+order once the cutover has succeeded, in either direction:
 
   1. Stop all members of the old cluster, before any client switches.
   2. Switch the clients that hold locks, such as Patroni's primary. If a lock's TTL has passed
-     since the cutover, stop all of them before you switch any. If you do not know them, wait
+     since step 1, stop all of them before you switch any. If you do not know them, wait
      instead for the longest TTL of a lock, and five seconds more, from step 1.
   3. Switch the other clients.
 
@@ -121,6 +126,9 @@ pub struct MigrateArgs {
     /// With --cutover: raise no alarms in the old cluster, because all its writers are stopped
     #[arg(long, requires = "cutover")]
     no_alarms: bool,
+    /// Run as the process that a cutover starts to renew leases
+    #[arg(long, hide = true, requires = "to", conflicts_with_all = ["save", "cutover"])]
+    renew_leases: bool,
     /// CA certificates for the old cluster, if different from --cacert
     #[arg(long, value_name = "FILE")]
     from_cacert: Option<PathBuf>,
@@ -179,19 +187,13 @@ impl MigrateArgs {
 
     /// Returns clients for the old cluster and, if given, the new one.
     fn sides(&self, io: &mut Io<'_>) -> Result<(Arc<Side>, Option<Arc<Side>>), Failure> {
-        let tls = TlsOptions {
-            ca: self.from_cacert.clone().map(Into::into).or_else(|| self.tls.ca.clone()),
-            certificate: self.from_cert.clone().map(Into::into),
-            key: self.from_key.clone().map(Into::into),
-            skip_verify: self.tls.skip_verify,
-        };
         let hint = "pass a user with the root role with --from-user, or Kvorum's cluster secret with --from-token-file";
         let login = Login {
             credentials: self.old_credentials(io)?,
             is_for_kvorum: self.from_token_file.is_some(),
             hint,
         };
-        let old = Side::new(OLD_CLUSTER, &self.from, tls.tls().map_err(Failure::usage)?.as_ref(), login)?;
+        let old = self.old_side(login)?;
         if self.to.is_empty() {
             return Ok((Arc::new(old), None));
         }
@@ -203,10 +205,22 @@ impl MigrateArgs {
             || self.login.is_user_exported()
             || self.login.is_password_exported();
         let hint = "pass a user with the root role with --user, or Kvorum's cluster secret with --token-file; for etcd, unset KVORUM_PASSWORD and KVORUM_PASSWORD_FILE";
-        let tls = self.tls.tls().map_err(Failure::usage)?;
-        let login = Login { credentials, is_for_kvorum, hint };
-        let new = Side::new("the new cluster", &self.to, tls.as_ref(), login)?;
+        let new = self.new_side(Login { credentials, is_for_kvorum, hint })?;
         Ok((Arc::new(old), Some(Arc::new(new))))
+    }
+
+    fn old_side(&self, login: Login) -> Result<Side, Failure> {
+        let tls = TlsOptions {
+            ca: self.from_cacert.clone().map(Into::into).or_else(|| self.tls.ca.clone()),
+            certificate: self.from_cert.clone().map(Into::into),
+            key: self.from_key.clone().map(Into::into),
+            skip_verify: self.tls.skip_verify,
+        };
+        Side::new(OLD_CLUSTER, &self.from, tls.tls().map_err(Failure::usage)?.as_ref(), login)
+    }
+
+    fn new_side(&self, login: Login) -> Result<Side, Failure> {
+        Side::new("the new cluster", &self.to, self.tls.tls().map_err(Failure::usage)?.as_ref(), login)
     }
 
     fn old_credentials(&self, io: &mut Io<'_>) -> Result<Credentials, Failure> {
@@ -230,12 +244,24 @@ impl MigrateArgs {
 }
 
 pub(crate) async fn migrate(args: MigrateArgs, io: &mut Io<'_>) -> Result<(), Failure> {
+    if args.renew_leases {
+        return Box::pin(renewals::run(&args, io)).await;
+    }
+
     let (old, new) = args.sides(io)?;
     let mut stop = StopSignals::new()?;
     let mut freeze = WriteFreeze::new(!args.no_alarms);
     let phase = Mutex::new(Phase::Sync);
     let mut auth = AuthSync::default();
-    let run = Run { args: &args, old: &old, freeze: &mut freeze, auth: &mut auth, phase: &phase };
+    let mut renewals = None;
+    let run = Run {
+        args: &args,
+        old: &old,
+        freeze: &mut freeze,
+        auth: &mut auth,
+        renewals: &mut renewals,
+        phase: &phase,
+    };
     let result = tokio::select! {
         biased;
         _ = stop.next() => args.interrupted(*phase.lock().expect(NO_PANIC)),
@@ -253,6 +279,9 @@ pub(crate) async fn migrate(args: MigrateArgs, io: &mut Io<'_>) -> Result<(), Fa
         let is_last_run = matches!(*phase.lock().expect(NO_PANIC), Phase::VerifyLeases);
         if is_last_run && let Some(warning) = auth.outdated_passwords_warning() {
             io.notice(&warning);
+        }
+        if let Some(renewals) = &renewals {
+            io.notice(&renewals.notice());
         }
     }
     result
@@ -277,6 +306,8 @@ struct Run<'a> {
     old: &'a Arc<Side>,
     freeze: &'a mut WriteFreeze,
     auth: &'a mut AuthSync,
+    /// The renewal process, once it is certain to outlive the command.
+    renewals: &'a mut Option<Renewals>,
     phase: &'a Mutex<Phase>,
 }
 
@@ -445,7 +476,9 @@ impl Run<'_> {
             leases::read(old, replay.leased.by_lease()).await.map_err(|status| old.failure(&status))?;
         self.auth.verify(old, new, io).await?;
 
+        // The renewals start first, because granting and verifying many leases can outlast the shortest.
         io.stage("granting leases");
+        let launch = Box::pin(self.launch_renewals(new, &leases, io)).await?;
         self.enter(Phase::GrantLeases);
         let grant_began = Instant::now();
         let granted = leases::grant(new, &leases, last.revision).await;
@@ -453,6 +486,7 @@ impl Run<'_> {
 
         // No run can resume from here, and the new cluster may well be usable, so the operator must choose.
         self.freeze.make_permanent();
+        *self.renewals = launch.map(Launch::detach);
         io.stage("verifying leases");
         self.enter(Phase::VerifyLeases);
         let verified = self.verify_leases(new, &leases, grant_began).await;
@@ -461,7 +495,23 @@ impl Run<'_> {
         let finished = self.auth.finish(new).await;
         let verified = verified.map_err(|failure| failure.hint(self.args.ways_out(REPAIR_LEASES)))?;
         finished.map_err(|failure| failure.hint(self.args.ways_out(REPAIR_PASSWORD)))?;
-        Ok(Summary::new(&last, &leases, verified, self.auth.report.clone()))
+        Ok(Summary::new(&last, &leases, verified, self.auth.report.clone(), self.renewals.clone()))
+    }
+
+    /// Starts the process that renews `leases`, unless there are none.
+    async fn launch_renewals(
+        &self,
+        new: &Side,
+        leases: &[Lease],
+        io: &mut Io<'_>,
+    ) -> Result<Option<Launch>, Failure> {
+        let ttls = leases::ttls(leases);
+        if ttls.is_empty() {
+            return Ok(None);
+        }
+        let old: &Side = self.old;
+        let later = self.auth.later_credentials(old, new).await?;
+        Launch::start(self.args, [old, new], later, ttls, io).await.map(Some)
     }
 
     /// Freezes the old cluster and replays its last changes. Returns its final revision and number of keys.

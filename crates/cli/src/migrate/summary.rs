@@ -6,6 +6,7 @@ use serde_json::json;
 use super::MigrateArgs;
 use super::auth::AuthReport;
 use super::leases::Lease;
+use super::renewals::Renewals;
 use super::verify::KeyCount;
 use super::write_freeze::DISARM;
 use crate::output::{Object, escape, pluralize};
@@ -14,8 +15,7 @@ use crate::output::{Object, escape, pluralize};
 const MAX_NAMED_KEYS: usize = 10;
 
 /// Why the order of [`switch_order`] matters. No alarm blocks a lease renewal, in etcd or in Kvorum.
-pub(super) const STILL_RENEWS: &str =
-    "The old cluster still renews leases, so a lock could have a holder in each cluster.";
+pub(super) const STILL_RENEWS: &str = "The old cluster still renews leases. If they are not renewed in the new one too, a lock can have a holder in each.";
 
 /// Returns the steps that move all clients to `endpoints` without giving a lock to two holders.
 pub(super) fn switch_order(endpoints: &[String]) -> [String; 3] {
@@ -23,7 +23,7 @@ pub(super) fn switch_order(endpoints: &[String]) -> [String; 3] {
         "Stop all members of the old cluster, before any client switches.".to_owned(),
         format!(
             "Switch the clients that hold locks, such as Patroni's primary, to {}. If a lock's TTL has passed since \
-             the cutover, stop all of them before you switch any. If you do not know them, wait instead \
+             that stop, stop all of them before you switch any. If you do not know them, wait instead \
              for the longest TTL of a lock, and five seconds more, from that stop.",
             endpoints.join(",")
         ),
@@ -57,10 +57,18 @@ pub(super) struct Summary {
     expired_keys: Vec<String>,
     #[serde(flatten)]
     auth: AuthReport,
+    /// `None` if there are no leases to renew.
+    renewals: Option<Renewals>,
 }
 
 impl Summary {
-    pub(super) fn new(last: &KeyCount, leases: &[Lease], verified: VerifiedLeases, auth: AuthReport) -> Self {
+    pub(super) fn new(
+        last: &KeyCount,
+        leases: &[Lease],
+        verified: VerifiedLeases,
+        auth: AuthReport,
+        renewals: Option<Renewals>,
+    ) -> Self {
         let (ended, granted): (Vec<_>, Vec<_>) = leases.iter().partition(|lease| lease.has_ended());
         let expired_keys = ended.iter().flat_map(|lease| &lease.keys).map(|leased| escape(&leased.key));
         Self {
@@ -72,6 +80,7 @@ impl Summary {
             verified,
             expired_keys: expired_keys.collect(),
             auth,
+            renewals,
         }
     }
 
@@ -81,6 +90,7 @@ impl Summary {
         let leases = pluralize(self.leases, "lease");
         let mut lines = vec![format!("cut over at revision {}: {keys}, {leases}", self.cutover_revision)];
         lines.extend(self.changes());
+        lines.extend(self.renewals.as_ref().map(Renewals::notice));
 
         // What the operator must do comes last, where it is seen.
         lines.push(format!("\n{STILL_RENEWS} Keep this order:"));
