@@ -484,10 +484,12 @@ impl Client {
         let first = self.preferred.load(Ordering::Relaxed);
 
         for offset in 0..count {
+            let index = (first + offset) % count;
             if offset > 0 && timing.remaining() <= request.effect.min_attempt_time() {
+                // Otherwise a frozen node would use up every request that has a short timeout.
+                self.preferred.store(index, Ordering::Relaxed);
                 break;
             }
-            let index = (first + offset) % count;
             let Some(endpoint) = self.endpoints.get(index) else { break };
             let turn = Turn { endpoint, index, endpoints_left: count - offset };
 

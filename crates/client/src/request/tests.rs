@@ -51,6 +51,15 @@ async fn write_fails_over_on_refused_connection_and_prefers_responding_node() {
 }
 
 #[tokio::test]
+async fn request_without_time_for_a_second_endpoint_leaves_it_to_the_next() {
+    let frozen = MockServer::steps([Step::Hang]).await;
+    let node = MockServer::steps([Step::Hang]).await;
+    let client = client(&[frozen.addr(), node.addr()], Duration::from_millis(900));
+    client.lease_keep_alive(7).await.unwrap_err();
+    assert_eq!(client.preferred_endpoint(), node.addr());
+}
+
+#[tokio::test]
 async fn write_is_retried_when_not_executed() {
     for code in [(503, "not_leader"), (503, "unavailable"), (429, "overloaded"), (429, "throttled")] {
         let node = MockServer::steps([Step::error(code.0, code.1), written()]).await;
