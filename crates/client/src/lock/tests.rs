@@ -235,7 +235,7 @@ async fn holder_keeps_lock_while_its_watch_fails() {
 }
 
 #[tokio::test]
-async fn holder_does_not_depend_on_one_silent_node() {
+async fn holder_and_waiter_do_not_depend_on_one_silent_node() {
     let start = |watch: Step| {
         MockServer::start(move |request: &Request| {
             if request.target.starts_with("/v1/watch") {
@@ -251,6 +251,10 @@ async fn holder_does_not_depend_on_one_silent_node() {
     let held = held(9);
     let gone = key_watch::wait_until_gone(&client, &held);
     tokio::time::timeout(Duration::from_secs(40), gone).await.expect("the healthy node reports the deletion");
+
+    // A single watch would leave the silent node only after 45 s.
+    let deleted = key_watch::wait_for_deletion(&client, Range::key("l/ab1"), 9);
+    assert_eq!(tokio::time::timeout(Duration::from_secs(40), deleted).await, Ok(Ok(())));
 }
 
 #[tokio::test]
