@@ -64,6 +64,9 @@ is killed. So are its children, unless standard input is a terminal or they have
 process group; after the death of this process, that needs /bin/sh. While this process is
 suspended (Ctrl-Z), the lock's lease is not renewed.
 
+If the command exits after a forwarded signal, the lock is kept for those children. They are
+killed after --grace or else 10s, or sooner if the last renewal does not last that long.
+
 The lock is lost as soon as its key is deleted or its lease is revoked, and when the lease
 could not be renewed for a whole TTL.
 

@@ -30,6 +30,25 @@ async fn command_that_exits_by_itself_keeps_its_children() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lock_outlasts_the_children_of_a_stopped_command() {
+    let cluster = Builder::new().bootstrap(1).await;
+    let cli = Cli::new(&cluster);
+    let wrapper = ["--", "sh", "-c", r#"sh -c "$1" & wait"#, "sh", STUBBORN];
+    for (flags, seconds) in [(&["--grace", "3s"][..], 3), (&[][..], 10)] {
+        let mut holder = cli.start(&[&["lock", "l", "--ttl", "1h"][..], flags, &wrapper[..]].concat());
+        assert_eq!(holder.line().await, "started");
+        let stopped_at = Instant::now();
+        holder.signal("TERM");
+        assert_eq!(holder.line().await, "term");
+
+        wait_for_count(&cluster, "l/", 0).await;
+        assert!(stopped_at.elapsed() >= Duration::from_secs(seconds), "{flags:?}");
+        assert_eq!(holder.next_line().await, None);
+        assert_eq!(holder.exit_code().await, Some(143));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grace_follows_a_deleted_key_and_ends_with_sigkill() {
     let cluster = Builder::new().bootstrap(1).await;
     let cli = Cli::new(&cluster);

@@ -20,6 +20,8 @@ use crate::signals::StopSignals;
 
 /// Shells report death by a signal as this plus the signal number.
 const KILLED_BY_SIGNAL: i32 = 128;
+/// Without `--grace`, how long the children of a command that was stopped by a signal may take to exit.
+const CHILDREN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Error code for a command that could not be run.
 pub(super) const ERROR_CODE: &str = "command";
 
@@ -82,16 +84,25 @@ async fn supervise(
     stop: &mut StopSignals,
 ) -> Result<Ending, Failure> {
     let mut ownership_lost = pin!(session.ownership_lost(held));
+    let mut is_signaled = false;
     let (ending, deadline) = loop {
         tokio::select! {
             biased;
             // Poll signals first, so that the one that has just killed the child is consumed here and does
             // not interrupt the release.
-            signal = stop.next() => process.forward(signal),
+            signal = stop.next() => {
+                is_signaled = true;
+                process.forward(signal);
+            }
             status = process.wait() => {
                 let status = status.map_err(|error| failed(format!("cannot wait for the command: {error}")))?;
                 match grace.as_ref().and_then(Grace::warned_of) {
                     Some(deadline) => break (Ending::Warned, deadline),
+                    // The signal may have ended only a wrapper script, whose children still need the lock.
+                    None if is_signaled => {
+                        let period = grace.as_ref().map_or(CHILDREN_TIMEOUT, Grace::period);
+                        break (Ending::Exited(status), session.expires_at().min(Instant::now() + period));
+                    }
                     None => return Ok(Ending::Exited(status)),
                 }
             }

@@ -41,6 +41,10 @@ impl Grace {
         Self { period, warned_of: None }
     }
 
+    pub(super) fn period(&self) -> Duration {
+        self.period
+    }
+
     /// Returns when the command must be gone according to its last warning, if it has had one.
     pub(super) fn warned_of(&self) -> Option<Instant> {
         self.warned_of

@@ -8,7 +8,9 @@ use std::io;
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process_group};
+use rustix::process::{
+    Pid, Signal, WaitOptions, kill_process, kill_process_group, test_kill_process_group, waitpgid,
+};
 use tokio::process::{Child, Command};
 
 use crate::signals::{StopSignal, StopSignals};
@@ -77,7 +79,14 @@ impl Process {
 
     fn is_running(&mut self) -> bool {
         let is_reaped = matches!(self.child.try_wait(), Ok(Some(_)));
-        !is_reaped || (self.own_group && test_kill_process_group(self.pid).is_ok())
+        !is_reaped || (self.own_group && self.has_children())
+    }
+
+    /// Returns whether the process group has outlived the command.
+    fn has_children(&self) -> bool {
+        // As PID 1 of a container, this process inherits them, and they stay in the group until it reaps them.
+        while let Ok(Some(_)) = waitpgid(self.pid, WaitOptions::NOHANG) {}
+        test_kill_process_group(self.pid).is_ok()
     }
 }
 
