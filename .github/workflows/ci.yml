@@ -17,7 +17,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # Some tests mount file systems, and init reaps the processes that tests kill.
       options: --init --privileged
     env:
@@ -36,9 +36,7 @@ jobs:
           path: |
             /usr/local/cargo/registry
             ~/.cache/kvorum/rocksdb-*
-            ~/.cache/kvorum/*/release/.fingerprint
             ~/.cache/kvorum/*/release/build
-            ~/.cache/kvorum/*/release/deps
           key: ${{ github.job }}-${{ hashFiles('**/Cargo.lock', '**/Cargo.toml', '.cargo/*', 'scripts/*.sh', '.github/workflows/*') }}
       - run: rustup component add clippy rustfmt
       - run: scripts/advisories.py renew

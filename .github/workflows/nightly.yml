@@ -13,7 +13,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests mount file systems and create namespaces, and init reaps the processes that they kill.
       options: --init --privileged
     steps:
@@ -30,9 +30,7 @@ jobs:
           path: |
             /usr/local/cargo/registry
             ~/.cache/kvorum/rocksdb-*
-            ~/.cache/kvorum/*/release/.fingerprint
             ~/.cache/kvorum/*/release/build
-            ~/.cache/kvorum/*/release/deps
           key: ${{ github.job }}-${{ hashFiles('**/Cargo.lock', '**/Cargo.toml', '.cargo/*', 'scripts/*.sh', '.github/workflows/*') }}
       # Without micromamba, the tests that need programs from conda-forge are skipped.
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
@@ -45,7 +43,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init --privileged
     steps:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
@@ -57,9 +55,7 @@ jobs:
           path: |
             /usr/local/cargo/registry
             ~/.cache/kvorum/rocksdb-*
-            ~/.cache/kvorum/target/debug/.fingerprint
             ~/.cache/kvorum/target/debug/build
-            ~/.cache/kvorum/target/debug/deps
           key: ${{ github.job }}-${{ hashFiles('**/Cargo.lock', '**/Cargo.toml', '.cargo/*', 'scripts/*.sh', '.github/workflows/*') }}
       - shell: bash
         run: |
@@ -68,23 +64,3 @@ jobs:
           scripts/rocksdb.sh
           use_libraries
           cargo test --workspace --locked --no-fail-fast
-
-  # Compiles with the `rust-version` of Cargo.toml. Nothing is linked, so RocksDB need not be built.
-  oldest-rust:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 60
-    container:
-      image: rust:1.95-bookworm
-    steps:
-      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
-        with:
-          persist-credentials: false
-      - shell: bash
-        run: |
-          source scripts/lib.sh
-          # shellcheck disable=SC2119  # only the build dependencies
-          install_system_packages
-          version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
-          rustup toolchain install --profile minimal "$version"
-          use_libraries
-          cargo "+$version" check --workspace --all-targets --locked

@@ -18,7 +18,7 @@ jobs:
       contents: read
     container:
       # A binary from Debian 12 needs no newer libraries than RHEL 9 has.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests install the packages in an overlay mount.
       options: --init --privileged
     defaults:

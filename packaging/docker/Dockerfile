@@ -4,7 +4,7 @@
 #   docker build -f packaging/docker/Dockerfile -t kvorum .                      a node that runs as non-root
 #   docker build -f packaging/docker/Dockerfile -t kvorum-etcd --target etcd .   a drop-in for etcd's image
 
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /source
 COPY . .
 # The cache mounts speed up later builds.
