@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Installs dependencies and runs the test suite. Works on a fresh Debian or Ubuntu machine.
+# Installs dependencies and runs the test suite. Works on a fresh Debian or Ubuntu machine with Rust. Beyond the
+# short suite, it also needs Node.js 26.
 #
 #   ./test.sh                 the short suite, with fixed seeds and no lints
 #   ./test.sh ci              what .ci/run runs: the static checks, the short suite and the parts below
@@ -548,17 +549,15 @@ kubelet() {
 # password inside a lane.
 install_for() {
     local required=()
+    if [[ $* =~ checks|doctests|torture|etcd|console|upgrade|openapi|examples ]]; then require_node; fi
     if [[ $* =~ etcd|compare|kubernetes ]]; then required+=(etcd-server openssl perl); fi
     if [[ $* == *helm* ]]; then required+=(iproute2 openssl util-linux); fi
     if [[ $* =~ etcd|benchmark ]]; then required+=(libprotobuf-dev protobuf-compiler strace); fi
     if [[ $* == *packages* ]]; then required+=(adduser dpkg-dev iproute2 lintian man-db rpm systemd util-linux); fi
     if [[ $* == *packages* ]]; then required+=(tzdata); fi
     if [[ $* =~ console|upgrade ]] && ! command -v chromium >/dev/null; then required+=(chromium); fi
-    if [[ $* =~ etcd|console|upgrade|openapi|examples ]] && ! command -v npm >/dev/null; then required+=(nodejs npm); fi
     if [[ $* == *upgrade* ]] && ! command -v git >/dev/null; then required+=(git); fi
-    if [[ $* =~ checks|doctests ]] && ! command -v npm >/dev/null; then required+=(nodejs npm); fi
     if [[ $* =~ checks|doctests ]] && ! command -v git >/dev/null; then required+=(git); fi
-    if [[ $* == *torture* ]] && ! command -v node >/dev/null; then required+=(nodejs); fi
     if [[ $* =~ checks|doctests|compare|etcd|monitoring|archive|openapi|examples|packages|soak ]] &&
         ! python3 -c 'import ensurepip, pip, venv' 2>/dev/null; then
         required+=(python3 python3-pip python3-venv)

@@ -68,7 +68,6 @@ missing_commands() {
             etcd-client) command=etcdctl ;;
             etcd-server) command=etcd ;;
             iproute2) command=ip ;;
-            nodejs) command=node ;;
             protobuf-compiler) command=protoc ;;
             libprotobuf-dev | python3-pip | python3-venv) continue ;;
             *) command=$package ;;
@@ -126,6 +125,13 @@ require_cargo() {
     fi
     command -v cargo >/dev/null || die "cargo is not installed. Install Rust from https://rustup.rs:" \
         "curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh"
+}
+
+# Fails unless Node.js is recent enough. Like Rust, it is not installed from Debian's packages, which are too old.
+require_node() {
+    local required=26 found
+    found=$(node --print 'parseInt(process.versions.node)' 2>/dev/null) || found=0
+    ((found >= required)) || die "this needs Node.js $required or later, with npm. Install it from https://nodejs.org"
 }
 
 # link_programs DIR PROGRAM...: fills DIR with links to those of the programs that exist, for use as the whole PATH.

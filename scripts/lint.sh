@@ -30,7 +30,7 @@ unpack_node_tools() {
 }
 
 install_tools() {
-    command -v npm >/dev/null || install_system_packages nodejs npm
+    require_node
     once "$PYTHON_TOOLS" unpack_python_tools || die 'failed to install scripts/lint/requirements.txt'
     once "$NODE_TOOLS" unpack_node_tools || die 'failed to install scripts/lint/package-lock.json'
 

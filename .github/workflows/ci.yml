@@ -38,6 +38,9 @@ jobs:
             ~/.cache/kvorum/rocksdb-*
             ~/.cache/kvorum/*/release/build
           key: ${{ github.job }}-${{ hashFiles('**/Cargo.lock', '**/Cargo.toml', '.cargo/*', 'scripts/*.sh', '.github/workflows/*') }}
+      - uses: actions/setup-node@8fccf151e3ba8038c300f83b40c8fd1e94f9c5ce # v7.2.0
+        with:
+          node-version: 26
       - run: rustup component add clippy rustfmt
       - run: scripts/advisories.py renew
       - run: .ci/run

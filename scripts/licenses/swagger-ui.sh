@@ -10,7 +10,7 @@ source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 GENERATOR=generate-license-file@4.1.0
 
 install_system_packages jq unzip
-command -v npm >/dev/null || install_system_packages nodejs npm
+require_node
 require_cargo
 METADATA=$(cd "$ROOT" && cargo metadata --format-version 1 --locked --quiet)
 ARCHIVE=$(find "$(source_of utoipa-swagger-ui-vendored "$METADATA")" -name 'v*.zip')

@@ -8,7 +8,7 @@ const files = process.argv.slice(2);
 const program = ts.createProgram(files, {
   strict: true,
   noEmit: true,
-  target: ts.ScriptTarget.ES2022,
+  target: ts.ScriptTarget.ES2025,
   module: ts.ModuleKind.Preserve,
   moduleDetection: ts.ModuleDetectionKind.Force,
   allowImportingTsExtensions: true,

@@ -11,11 +11,11 @@ unpack_packages() {
     cp "$CONSOLE_TESTS"/package*.json "$1" && (cd "$1" && npm ci --ignore-scripts --no-audit --no-fund --silent)
 }
 
-# install_browser: installs Chromium, Node.js and the npm packages.
+# install_browser: installs Chromium and the npm packages.
 install_browser() {
     command -v chromium >/dev/null || install_system_packages chromium
     command -v certutil >/dev/null || install_system_packages libnss3-tools
-    command -v npm >/dev/null || install_system_packages nodejs npm
+    require_node
     PACKAGES=$CACHE_DIR/console-$(sha256sum "$CONSOLE_TESTS/package-lock.json" | cut -c 1-16)
     once "$PACKAGES" unpack_packages
 }

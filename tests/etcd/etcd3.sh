@@ -13,7 +13,7 @@ unpack() {
 }
 
 endpoint=${1:?usage: etcd3.sh HOST:PORT}
-command -v npm >/dev/null || install_system_packages nodejs npm
+require_node
 installed=$ETCD_CACHE/etcd3-$(sha256sum "$ETCD_TESTS/npm/package-lock.json" | cut -c 1-16)
 once "$installed" unpack
 cd "$installed"

@@ -36,7 +36,7 @@ install_httpx() {
     python3 -m venv "$1" && "$1/bin/python" -m pip install --quiet --no-deps -r "$EXAMPLES/python/requirements.txt"
 }
 
-install_tsx() {
+install_typescript() {
     cp "$EXAMPLES"/typescript/package*.json "$1" && (cd "$1" && npm ci --ignore-scripts --no-audit --no-fund --silent)
 }
 
@@ -63,7 +63,7 @@ install_go() (
 # The copy sits next to the packages, so that nothing is installed in the working tree.
 compile_typescript() {
     cp -R "$EXAMPLES/typescript" "$WORK" && rm -rf "$WORK/typescript/node_modules" &&
-        ln -s "$TSX/node_modules" "$WORK/typescript" && (cd "$WORK/typescript" && node_modules/.bin/tsc)
+        ln -s "$TYPESCRIPT/node_modules" "$WORK/typescript" && (cd "$WORK/typescript" && node_modules/.bin/tsc)
 }
 
 # Debian ships sources for GOPATH mode, not modules.
@@ -94,7 +94,7 @@ start() {
         export KVORUM_ENDPOINTS=${http#,} ETCD_ENDPOINTS=${grpc#,}
         case $language in
             python) exec "$HTTPX/bin/python" -B "$EXAMPLES/python/$program.py" "$@" ;;
-            typescript) cd "$WORK/typescript" && exec node --import tsx "$program.ts" "$@" ;;
+            typescript) exec node "$EXAMPLES/typescript/$program.ts" "$@" ;;
             go) exec "$WORK/go/bin/$program" "$@" ;;
             rust) exec "$RUST_EXAMPLES/$program" "$@" ;;
         esac
@@ -305,14 +305,14 @@ compact() {
 
 LANGUAGES=(python typescript)
 HTTPX=$CACHE_DIR/examples-python-$(checksum "$EXAMPLES/python/requirements.txt")
-TSX=$CACHE_DIR/examples-typescript-$(checksum "$EXAMPLES/typescript/package-lock.json")
+TYPESCRIPT=$CACHE_DIR/examples-typescript-$(checksum "$EXAMPLES/typescript/package-lock.json")
 GO=$CACHE_DIR/examples-go-$GO_RELEASE
 
 install_system_packages jq
 install_python
-command -v npm >/dev/null || install_system_packages nodejs npm
+require_node
 once "$HTTPX" install_httpx
-once "$TSX" install_tsx
+once "$TYPESCRIPT" install_typescript
 PARTS_DEPEND=1
 part 'the TypeScript examples compile' compile_typescript
 if once "$GO" install_go; then

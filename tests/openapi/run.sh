@@ -75,11 +75,11 @@ generate_typescript() (
     mkdir "$WORK/typescript" && cd "$WORK/typescript" && ln -s "$PACKAGES/node_modules" . &&
         cp "$OPENAPI_TESTS/round_trips.mts" . &&
         node_modules/.bin/openapi-typescript "$DESCRIPTION" --output kvorum.d.mts &&
-        node_modules/.bin/tsc --strict --module nodenext --target es2022 --types node round_trips.mts
+        node_modules/.bin/tsc --strict --module nodenext --target es2022 --types node --noEmit round_trips.mts
 )
 
 typescript_client() {
-    node "$WORK/typescript/round_trips.mjs" "http://$HTTP"
+    node "$WORK/typescript/round_trips.mts" "http://$HTTP"
 }
 
 # Schemathesis writes its caches to the current directory.
@@ -93,7 +93,7 @@ authenticates() {
 }
 
 install_python
-command -v npm >/dev/null || install_system_packages nodejs npm
+require_node
 once "$VENV" install_requirements
 once "$PACKAGES" unpack_packages
 start_kvorum node "$BINARY" "$BASE_PORT" 1
