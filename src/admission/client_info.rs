@@ -32,6 +32,6 @@ impl Client {
 
     /// Returns the fair-share key to use until the user is known.
     pub fn flow_key(&self) -> FlowKey {
-        self.addr.map(|addr| FlowKey::from_addr(addr.ip())).unwrap_or_default()
+        self.addr.map_or_default(|addr| FlowKey::from_addr(addr.ip()))
     }
 }

@@ -75,7 +75,7 @@ impl RateLimiter {
             };
             let interval_ns = SECOND_NS / u64::from(rate.max(1));
             let mut wait_ns = 0;
-            let taken = bucket.requests.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |spent| {
+            let taken = bucket.requests.try_update(Ordering::Relaxed, Ordering::Relaxed, |spent| {
                 let spent = spent.max(now_ns) + interval_ns;
                 wait_ns = spent.saturating_sub(now_ns + SECOND_NS);
                 (wait_ns == 0).then_some(spent)

@@ -96,7 +96,6 @@ pub(crate) fn is_kept_alive(server: SocketAddr, client: SocketAddr) -> bool {
 #[cfg(test)]
 mod tests {
     use std::net::{TcpListener, TcpStream};
-    use std::os::fd::AsFd as _;
 
     use super::*;
 

@@ -163,7 +163,7 @@ impl Consensus {
     /// Checks that this node can decode all `proposals`, and returns the fair-share key under which they are queued.
     fn check_forwarded(&self, sender: Sender, proposals: &[Proposal]) -> Result<FlowKey, ForwardError> {
         // The sender has queued its clients fairly, and they get one response, so they count as one caller here.
-        let mut flow_key = sender.node.map(FlowKey::peer).unwrap_or_default();
+        let mut flow_key = sender.node.map_or_default(FlowKey::peer);
         for proposal in proposals {
             match proposal.decode().map(|command| command.write) {
                 // Renewals are forwarded separately, and must not wait for any client's writes.

@@ -183,7 +183,7 @@ impl QuorumCheck {
     /// Sends the heartbeat of `round` to `voter`, and records its latency. The future may outlive the round.
     fn send_heartbeat(&self, voter: NodeId, round: &Round<'_>) -> impl Future<Output = Reply> + use<> {
         let Round { vote, timeout, .. } = *round;
-        let addr = round.membership.get_node(&voter).map(|node| node.addr.clone()).unwrap_or_default();
+        let addr = round.membership.get_node(&voter).map_or_default(|node| node.addr.clone());
         let body = round.body.clone();
         let transport = self.transport.clone();
         let latencies = Arc::clone(&self.latencies);

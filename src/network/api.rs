@@ -141,7 +141,7 @@ pub(super) async fn read(mut ctx: HttpRequestContext) -> Result<HttpResponse, Ht
     // The response is built first, and its memory reserved once its size is known.
     let read = async || {
         let lookup = ctx.caller().get(key.as_bytes(), None, consistency).await?;
-        let value = lookup.record.map(|record| record.value).unwrap_or_default();
+        let value = lookup.record.map_or_default(|record| record.value);
         let Ok(value) = std::str::from_utf8(&value) else {
             return Err(HttpError::invalid(
                 "the value is not UTF-8; GET /v1/kv/{key} returns it byte for byte",

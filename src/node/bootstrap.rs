@@ -147,7 +147,7 @@ fn retire_etcd_files(data: &DataDir, etcd: &EtcdNode) {
     }
     let kept = data.root().join(IMPORTED);
     if kept.exists() {
-        let wal = etcd.wal_dir.as_ref().map(|dir| format!(" {}/*.wal", dir.display())).unwrap_or_default();
+        let wal = etcd.wal_dir.as_ref().map_or_default(|dir| format!(" {}/*.wal", dir.display()));
         let command = format!("rm -r {}{wal}", kept.display());
         tracing::info!(
             command,

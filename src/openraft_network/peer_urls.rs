@@ -62,8 +62,7 @@ pub(super) struct UrlList {
 
 impl PeerUrls {
     pub(super) fn from_config(config: &Config, data: &DataDir) -> Self {
-        let mut configured =
-            config.etcd.as_ref().map(|etcd| etcd.peer.listed_urls.clone()).unwrap_or_default();
+        let mut configured = config.etcd.as_ref().map_or_default(|etcd| etcd.peer.listed_urls.clone());
         configured.extend(load_peer_urls(data));
         let mut urls = Self {
             prefers_tls: config.serves_peers_over_tls(),

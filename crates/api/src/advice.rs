@@ -227,7 +227,7 @@ impl Cluster<'_> {
         let blocked: Vec<_> = blocked.map(|other| other.node_id.to_string()).collect();
         if !blocked.is_empty() {
             let nodes = if blocked.len() == 1 { "node" } else { "nodes" };
-            let cause = member.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
+            let cause = member.error.as_ref().map_or_default(|error| format!(": {error}"));
             let text = format!(
                 "is running, but its peer port is unreachable from {nodes} {}{cause}",
                 blocked.join(", ")
@@ -353,7 +353,7 @@ sudo install -m 600 -o kvorum node.crt node.key /etc/kvorum/   # on its machine;
 /// Returns advice whose message is `text` with `member` as its subject.
 fn about(member: &MemberStatus, code: &str, severity: Severity, text: &str, steps: &[&str]) -> Advice {
     let MemberStatus { id, name, client_addr, .. } = member;
-    let name = name.as_ref().map(|name| format!(" ({})", name.escape_debug())).unwrap_or_default();
+    let name = name.as_ref().map_or_default(|name| format!(" ({})", name.escape_debug()));
     advice(code, severity, Some(*id), format!("node {id}{name} at {client_addr} {text}"), steps)
 }
 

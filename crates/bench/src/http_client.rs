@@ -106,7 +106,7 @@ impl Requester for HttpRequester {
                 OpOutcome::Wrong { detail: format!("status {status}, {} bytes: {}", body.len(), text()) }
             }
             Verdict::Rejected => {
-                let code = error_code(&text()).map(|code| format!(" {code}")).unwrap_or_default();
+                let code = error_code(&text()).map_or_default(|code| format!(" {code}"));
                 let seconds =
                     head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
                 OpOutcome::Rejected {

@@ -239,7 +239,7 @@ impl Plan {
 
     /// Returns the workload's command-line name.
     pub(crate) fn workload_name(&self) -> String {
-        self.args.workload.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+        self.args.workload.to_possible_value().map_or_default(|value| value.get_name().to_owned())
     }
 
     /// Returns whether the workload writes.

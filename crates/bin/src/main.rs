@@ -136,7 +136,7 @@ fn explain_parse_error(words: &[OsString], error: clap::Error) -> clap::Error {
         );
     }
 
-    let text = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
+    let text = |kind| error.get(kind).map_or_default(ToString::to_string);
     let flag = text(ContextKind::InvalidArg);
     let suggested = text(ContextKind::SuggestedArg);
 
@@ -496,16 +496,18 @@ async fn wait_and_stop(mut node: Node, config: &Config, mut signals: StopSignals
         }
     }
     if let StopReason::Signal(signal) = stop_reason {
-        exit_on_signal(config, signal)
-    } else {
-        exit_immediately(0)
+        exit_on_signal(config, signal);
     }
+    exit_immediately(0)
 }
 
 /// Exits after a shutdown requested by `signal`. In etcd mode the process dies by that signal, as etcd does,
 /// because scripts and supervisors may check for it.
 fn exit_on_signal(config: &Config, signal: SignalKind) -> ! {
-    if config.etcd.is_some() { exit_with_signal(signal.as_raw_value()) } else { exit_immediately(0) }
+    if config.etcd.is_some() {
+        exit_with_signal(signal.as_raw_value());
+    }
+    exit_immediately(0)
 }
 
 /// Re-executes this program with the same arguments and environment, keeping its PID. `exec` closes files and

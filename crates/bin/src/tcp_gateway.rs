@@ -4,7 +4,6 @@
 //! failed to accept a connection is tried last for a while, but is still tried, so a cluster that comes back
 //! is served immediately.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
@@ -50,7 +49,7 @@ pub(crate) enum Error {
 ///
 /// # Errors
 /// See [`Error`]. It never fails once it has started.
-pub(crate) async fn run(options: GatewayOptions) -> Result<Infallible, Error> {
+pub(crate) async fn run(options: GatewayOptions) -> Result<!, Error> {
     let GatewayOptions { endpoints, listen_addr, retry_delay, .. } = options;
     let failed = |error| Error::Listen(listen_addr.clone(), error);
     let listener = bind(&listen_addr).await.map_err(failed)?;
@@ -69,7 +68,7 @@ pub(crate) async fn run(options: GatewayOptions) -> Result<Infallible, Error> {
             sleep(sd_notify::ping_interval()).await;
         }
     });
-    Ok(serve(listener, Members::new(endpoints, retry_delay), max_clients).await)
+    serve(listener, Members::new(endpoints, retry_delay), max_clients).await
 }
 
 /// Listens on the first address that `addr` resolves to. A wildcard covers both IP families, as in etcd.
@@ -85,7 +84,7 @@ fn is_own_address(endpoint: SocketAddr, own: SocketAddr) -> bool {
 }
 
 /// Serves up to `max_clients` clients at a time. Further ones wait in the kernel's listen backlog.
-async fn serve(listener: TcpListener, members: Members, max_clients: usize) -> Infallible {
+async fn serve(listener: TcpListener, members: Members, max_clients: usize) -> ! {
     let members = Arc::new(members);
     let permits = Arc::new(Semaphore::new(max_clients));
     let mut warnings = Throttle::new(1, WARN_INTERVAL);

@@ -169,7 +169,7 @@ fn parse_name(name: &str) -> Result<String, String> {
 
 pub(crate) fn is_host(text: &str) -> bool {
     let is_label = |label: &str| {
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || [b'-', b'_'].contains(&byte);
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         !label.is_empty() && label.len() < 64 && label.bytes().all(is_plain) && !label.starts_with('-')
     };
     let labels = text.strip_prefix("*.").unwrap_or(text);

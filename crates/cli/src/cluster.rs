@@ -485,7 +485,7 @@ pub(crate) async fn init(args: InitArgs, io: &mut Io<'_>) -> Result<(), Failure>
     let client = client.only(&endpoint)?;
     client.init(&voters).await?;
     // The cluster exists even if listing its members fails.
-    let members = client.members().await.map(|response| response.members).unwrap_or_default();
+    let members = client.members().await.map_or_default(|response| response.members);
     let voters =
         members.iter().filter(|member| member.role == MemberRole::Voter).count().max(voters.len()).max(1);
     let text =

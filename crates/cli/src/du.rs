@@ -51,7 +51,7 @@ pub struct DuArgs {
 pub(crate) async fn du(args: DuArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
     let options = UsageOptions {
-        prefix: args.prefix.map(bytes).unwrap_or_default(),
+        prefix: args.prefix.map_or_default(bytes),
         separator: Some(bytes(args.separator)),
         depth: Some(args.depth),
         consistency: args.consistency.into(),

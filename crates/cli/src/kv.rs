@@ -238,7 +238,7 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
 
     let options = GetOptions { revision, consistency };
     let Some(found) = client.get_with(&key, options).await? else {
-        let at = args.revision.map(|revision| format!(" at revision {revision}")).unwrap_or_default();
+        let at = args.revision.map_or_default(|revision| format!(" at revision {revision}"));
         let message = format!("key \"{}\" does not exist{at}", escape(&key));
         let failure = Failure::new(Exit::NotFound, ErrorCode::NotFound, message);
         let Some(hint) = prefix_hint(&key) else { return Err(failure) };

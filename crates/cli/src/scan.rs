@@ -133,7 +133,7 @@ async fn table(client: &Client, options: ListOptions, io: &mut Io<'_>) -> Result
     while let Some(item) = scan.try_next().await? {
         let mut row = vec![escape(&item.key)];
         if !keys_only {
-            row.push(item.value.as_deref().map(cell).unwrap_or_default());
+            row.push(item.value.as_deref().map_or_default(cell));
         }
         row.extend([item.mod_revision, item.version].map(|number| number.to_string()));
         rows.push(row);

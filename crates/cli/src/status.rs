@@ -391,7 +391,7 @@ fn from_members(members: Members, endpoint: &str) -> Overview {
 }
 
 fn from_member(member: Member) -> Node {
-    let reported = member.status.map(from_status).unwrap_or_default();
+    let reported = member.status.map_or_default(from_status);
     let error = match member.error {
         None if !member.reachable => Some("no response".to_owned()),
         error => error,

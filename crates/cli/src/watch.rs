@@ -103,7 +103,7 @@ fn line(revision: i64, event: &Event, previous: bool, io: &mut Io<'_>) -> Result
     let key = escape(event.key());
     let mut line = match event {
         Event::Put { item, .. } => {
-            format!("{revision}\tput\t{key}\t{}", item.value.as_deref().map(escape).unwrap_or_default())
+            format!("{revision}\tput\t{key}\t{}", item.value.as_deref().map_or_default(escape))
         }
         Event::Delete { .. } if previous => format!("{revision}\tdelete\t{key}\t"),
         Event::Delete { .. } => format!("{revision}\tdelete\t{key}"),
@@ -112,7 +112,7 @@ fn line(revision: i64, event: &Event, previous: bool, io: &mut Io<'_>) -> Result
     if previous {
         line.push('\t');
         let before = event.previous().and_then(|item| item.value.as_deref());
-        line.push_str(&before.map(escape).unwrap_or_default());
+        line.push_str(&before.map_or_default(escape));
     }
     io.line(&line)
 }

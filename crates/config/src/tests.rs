@@ -138,7 +138,7 @@ fn help_and_manual_name_every_default() {
         let Some(default) = defaults.get(id) else { continue };
         let default = default.as_str().map_or_else(|| default.to_string(), str::to_owned);
         // Clippy requires backticks around a default that contains underscores.
-        let help = argument.get_help().map(|help| help.to_string().replace('`', "")).unwrap_or_default();
+        let help = argument.get_help().map_or_default(|help| help.to_string().replace('`', ""));
         assert!(help.ends_with(&format!("(default {default})")), "{id}: {help}");
         assert!(row.contains(&format!("| `{default}` |")), "{row}");
     }

@@ -411,7 +411,7 @@ pub enum Error {
         current: i64,
     },
     /// This node is not the leader, and the request may not be forwarded again. Not executed.
-    #[error("node {node} is not the leader{}", leader.as_ref().map(|(id, addr)| format!("; node {id} at {addr} is")).unwrap_or_default())]
+    #[error("node {node} is not the leader{}", leader.as_ref().map_or_default(|(id, addr)| format!("; node {id} at {addr} is")))]
     NotLeader {
         /// The responding node.
         node: NodeId,

@@ -358,12 +358,12 @@ impl Acceptor {
 
     /// Sends `advice` as a plaintext HTTP/1.1 400 response.
     async fn send_bad_request(&self, stream: &mut impl Socket, advice: &str) {
-        let port = self.port_info.map(|info| format!("{}: {info}\r\n", PortInfo::HEADER)).unwrap_or_default();
+        let port = self.port_info.map_or_default(|info| format!("{}: {info}\r\n", PortInfo::HEADER));
         // The caller may be a node without certificates, for which the advice is correct, or a client on the
         // wrong port.
         let wrong = if self.clients.is_none() { self.port_info } else { None };
         let wrong = wrong.and_then(|info| info.mismatch(PortKind::Client));
-        let port_hint = wrong.map(|wrong| format!(" For clients, {wrong}.")).unwrap_or_default();
+        let port_hint = wrong.map_or_default(|wrong| format!(" For clients, {wrong}."));
 
         let length = advice.len() + port_hint.len() + 1;
         let response = format!(

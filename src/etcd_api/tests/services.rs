@@ -30,7 +30,7 @@ impl Lock for Locks {
                 tokio::time::sleep(Duration::from_millis(300)).await;
                 name
             }
-            b"who" => remote.map(|remote| remote.ip().to_string()).unwrap_or_default().into(),
+            b"who" => remote.map_or_default(|remote| remote.ip().to_string()).into(),
             _ => name,
         };
         Ok(Response::new(LockResponse { header: None, key }))

@@ -482,7 +482,7 @@ fn parse_timeout(given: &header::HeaderValue) -> Result<Duration, HttpError> {
 
 fn read_json<T: DeserializeOwned>(body: &[u8], expected: &str) -> Result<T, HttpError> {
     serde_json::from_slice(body).map_err(|error| {
-        let path = json_path::locate::<T>(body, &error).map(|path| format!("{path}: ")).unwrap_or_default();
+        let path = json_path::locate::<T>(body, &error).map_or_default(|path| format!("{path}: "));
         let error: String = error.to_string().chars().take(256).collect();
         HttpError::invalid(format!("the body must be JSON such as {expected}: {path}{error}"))
     })

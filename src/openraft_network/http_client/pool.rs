@@ -157,7 +157,7 @@ impl Pool {
     pub(super) async fn send(&self, mut request: Request<PeerBody>) -> Result<Response<Incoming>, PoolError> {
         let peer = self.peer(request.uri()).map_err(PoolError::Connect)?;
         request.headers_mut().insert(HOST, peer.host_header.clone());
-        *request.uri_mut() = request.uri().path_and_query().cloned().map(Uri::from).unwrap_or_default();
+        *request.uri_mut() = request.uri().path_and_query().cloned().map_or_default(Uri::from);
 
         loop {
             let connection = match peer.take_idle_or_wait() {

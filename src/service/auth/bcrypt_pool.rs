@@ -68,7 +68,7 @@ pub(in crate::service) struct JobKey {
 impl JobKey {
     /// Creates the key for a client that presents `name`. `from` is `None` for a local socket.
     pub(in crate::service) fn new(from: Option<SocketAddr>, name: &str, tag: Option<Tag>) -> Self {
-        let (from, port) = from.map(|from| (FlowKey::from_addr(from.ip()), from.port())).unwrap_or_default();
+        let (from, port) = from.map_or_default(|from| (FlowKey::from_addr(from.ip()), from.port()));
         Self { from, port, name: FlowKey::user(name), tag }
     }
 }

@@ -135,7 +135,7 @@ impl PasswordAuthenticator {
         }
 
         // An unknown user gets an empty hash, which never verifies.
-        let current = (user.map(|user| user.hash.clone()).unwrap_or_default(), auth_store.revision());
+        let current = (user.map_or_default(|user| user.hash.clone()), auth_store.revision());
         let old = user
             .and_then(|user| user.old_password.as_ref())
             .map(|old| (old.hash.clone(), old.login_revision()));

@@ -144,7 +144,7 @@ impl Authenticator for Service {
         authorization: Option<&str>,
         client: &Client,
     ) -> Option<Principal> {
-        let credentials = authorization.map(Credentials::from_authorization).unwrap_or_default();
+        let credentials = authorization.map_or_default(Credentials::from_authorization);
         if let Some((name, password)) = credentials.login {
             let at = self.authenticator.verify_cached(&name, &password, client.addr)?;
             return Some(Principal::user(name, at));
@@ -162,7 +162,7 @@ impl Authenticator for Service {
         tracked: Option<Arc<TrackedRequest>>,
     ) -> AuthFuture {
         let credentials =
-            Credentials { client, ..authorization.map(Credentials::from_authorization).unwrap_or_default() };
+            Credentials { client, ..authorization.map_or_default(Credentials::from_authorization) };
         Box::pin(async move {
             let caller = self.caller(credentials).with_tracker(tracked).with_preauth(Some(preauth));
             caller.ensure_authenticated().await

@@ -396,7 +396,7 @@ impl LogDb {
         }
         if committed.map(|id| id.index()) > last.map(|id| id.index()) {
             let end = last.map_or_else(|| "nothing".to_owned(), |id| id.to_string());
-            let committed = committed.map(|id| id.to_string()).unwrap_or_default();
+            let committed = committed.map_or_default(|id| id.to_string());
             return Err(inconsistent(format!("the log ends at {end}, but {committed} is committed")));
         }
 

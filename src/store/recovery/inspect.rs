@@ -303,7 +303,7 @@ impl DataDirReport {
 
     /// Returns the last membership, which is empty if there is none.
     pub fn membership(&self) -> CachedMembership {
-        self.memberships.last().map(CachedMembership::from_membership).unwrap_or_default()
+        self.memberships.last().map_or_default(CachedMembership::from_membership)
     }
 }
 

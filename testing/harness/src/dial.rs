@@ -142,7 +142,7 @@ impl Service<Uri> for Connector {
     fn call(&mut self, node: Uri) -> Self::Future {
         let Self { dialer, protocol, limit } = self.clone();
         Box::pin(async move {
-            let addr = node.authority().map(ToString::to_string).unwrap_or_default();
+            let addr = node.authority().map_or_default(ToString::to_string);
             let connected = timeout(limit, dialer.connect(&addr, protocol)).await;
             connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map(TokioIo::new)
         })

@@ -235,7 +235,7 @@ impl<'a, C: Change> WatchChecker<'a, C> {
     /// Checks for missing events up to `revision`. Of consecutive events that violate the same guarantee,
     /// only the first is reported.
     fn check_delivered(&mut self, revision: i64, guarantee: Guarantee) {
-        let required = self.watch.next.map(|next| self.between(next, revision)).unwrap_or_default();
+        let required = self.watch.next.map_or_default(|next| self.between(next, revision));
         let mut missing: Vec<_> = required
             .iter()
             .filter(|change| !self.delivered.contains(&(change.revision(), change.key())))

@@ -104,7 +104,7 @@ pub(crate) fn count(index: usize) {
 /// Decrements a countdown word. Returns `false` if it was already 0.
 pub(crate) fn take(index: usize) -> bool {
     word(index).is_some_and(|word| {
-        word.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
+        word.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
     })
 }
 

@@ -56,7 +56,7 @@ fn reserve_space(bytes: usize) -> usize {
     let Some(free_bytes) = control::word(layout::FREE_BYTES) else { return bytes };
     let wanted = bytes as u64;
     let take = |left: u64| Some(left - left.min(wanted));
-    let before = free_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).unwrap_or(0);
+    let before = free_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, take).unwrap_or(0);
     before.min(wanted) as usize
 }
 

@@ -152,7 +152,7 @@ fn list_files(data: &Path, file_kind: FileKind) -> Result<Vec<PathBuf>> {
         files.extend(entries(&dir)?.into_iter().filter(|path| {
             let is_non_empty =
                 || fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0);
-            let file = path.file_name().map(|name| name.to_string_lossy()).unwrap_or_default();
+            let file = path.file_name().map_or_default(|name| name.to_string_lossy());
             names.iter().any(|NamePattern(from, to)| file.starts_with(from) && file.ends_with(to))
                 && is_non_empty()
         }));

@@ -79,8 +79,7 @@ pub struct RunConfig<'o> {
 impl Options {
     /// Resolves the options for one seed, optionally with a mutant activated.
     pub fn plan(&self, seed: u64, mutant: Option<&str>) -> Result<RunConfig<'_>> {
-        let dir =
-            self.dir.join(format!("{}{seed}", mutant.map(|name| format!("{name}-")).unwrap_or_default()));
+        let dir = self.dir.join(format!("{}{seed}", mutant.map_or_default(|name| format!("{name}-"))));
         let nodes = self.nodes.unwrap_or_else(|| if SeededRng::new(!seed).chance(30) { 5 } else { 3 });
         let names = if self.faults.is_empty() { vec!["all".to_owned()] } else { self.faults.clone() };
         let mut faults = Fault::select(&names)?;

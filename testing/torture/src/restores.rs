@@ -182,7 +182,7 @@ impl Restorer {
         let Ok(output) = run(command).await else { return Vec::new() };
         let listing = serde_json::from_slice::<BackupStatus>(&output.stdout).ok();
         let archived = listing.and_then(|mut listing| listing.clusters.pop());
-        archived.map(|archived| archived.windows).unwrap_or_default()
+        archived.map_or_default(|archived| archived.windows)
     }
 
     /// Restores a file written by `kvorum backup create`.
@@ -239,7 +239,7 @@ impl Restorer {
         let node = command.stdout(Stdio::null()).stderr(log).spawn();
         let mut node = node.with_context(|| format!("starting {}", self.binary.display()))?;
         // The pid file lets the next run find this process if the harness is killed.
-        let pid = node.id().map(|id| id.to_string()).unwrap_or_default();
+        let pid = node.id().map_or_default(|id| id.to_string());
         let pid_written = std::fs::write(slot.dir.join("pid"), pid);
         let read = self.read(&mut node, &slot.address, report.bumped_revision).await;
         // The node may have exited already, which `read` has then reported.

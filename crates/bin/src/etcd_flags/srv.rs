@@ -26,7 +26,7 @@ pub(super) fn discover(
     domain: &str,
     advertised: &[Url],
 ) -> Result<Discovered, FlagError> {
-    let suffix = values.text("discovery-srv-name").map(|name| format!("-{name}")).unwrap_or_default();
+    let suffix = values.text("discovery-srv-name").map_or_default(|name| format!("-{name}"));
     let mut urls = Vec::new();
     let mut failures = Vec::new();
     for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {

@@ -207,7 +207,7 @@ impl Restored {
         }];
 
         let time_ms = origin.replayed().and_then(|created| created.time_ms);
-        let at = time_ms.map(|time_ms| format!(" at {}", format_time(time_ms))).unwrap_or_default();
+        let at = time_ms.map_or_default(|time_ms| format!(" at {}", format_time(time_ms)));
         lines.push(format!("restored: revision {revision}{at}, {}", pluralize(*keys, "key")));
         lines.push(self.loss_summary());
         lines.extend(self.lease_summary(args.source.keep_revisions));

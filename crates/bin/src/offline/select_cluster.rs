@@ -271,7 +271,7 @@ async fn ambiguity_error(all: &[Candidate], args: &SourceArgs, location: &str) -
         let _ = write!(message, "\n  {}", candidate.describe().await);
     }
     // The cluster that ended first is usually the lost one.
-    let id = all.first().map(Candidate::id).unwrap_or_default();
+    let id = all.first().map_or_default(Candidate::id);
     let mut dry_run = format!("kvorum restore --from {location} --cluster {id} --dry-run");
     if let Some(key_file) = &args.key_file {
         let _ = write!(dry_run, " --key-file {}", key_file.display());

@@ -96,7 +96,7 @@ impl ReusableOptions {
     ) -> Result<(), Failure> {
         // A shorter prefix is equivalent for a single revision, so cut it before any character that cannot be
         // pasted.
-        let text = prefix.utf8_chunks().next().map(|chunk| chunk.valid()).unwrap_or_default();
+        let text = prefix.utf8_chunks().next().map_or_default(|chunk| chunk.valid());
         let pasted = text.split(char::is_control).next().unwrap_or_default();
         if pasted.len() < prefix.len() && revisions.start() < revisions.end() {
             return Ok(());

@@ -88,7 +88,7 @@ impl State {
     /// Returns a human-readable description of the state.
     pub(super) fn describe(&self) -> String {
         let revision = format!("revision {}", self.revision());
-        let time = self.time_ms().map(|time_ms| format!(" ({})", format_time(time_ms))).unwrap_or_default();
+        let time = self.time_ms().map_or_default(|time_ms| format!(" ({})", format_time(time_ms)));
         match self {
             Self::Live(live) => match live.label {
                 Some(label) => format!("{revision} ({label})"),

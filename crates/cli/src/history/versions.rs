@@ -209,7 +209,7 @@ fn row(version: &KeyVersion, older: &Bytes) -> Vec<String> {
 fn json(key: &Bytes, history: &History) -> Object {
     let versions = history.versions.iter().map(|KeyVersion { revision, item, time_ms, author, .. }| {
         let kind = if item.is_some() { "put" } else { "delete" };
-        let item = item.as_ref().map(item_json).unwrap_or_default().without(&["key", "mod_revision"]);
+        let item = item.as_ref().map_or_default(item_json).without(&["key", "mod_revision"]);
         item.with("type", kind).with("revision", revision).with("time_ms", time_ms).with("author", author)
     });
     key_json(key)

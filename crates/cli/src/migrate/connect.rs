@@ -66,7 +66,7 @@ pub(super) fn channel(address: &str, tls: Option<&Tls>) -> Result<Channel, Failu
     let connector = service_fn(move |node: Uri| {
         let tls = tls.clone();
         async move {
-            let address = node.authority().map(ToString::to_string).unwrap_or_default();
+            let address = node.authority().map_or_default(ToString::to_string);
             let connected = timeout(CONNECT_TIMEOUT, connect(&address, tls.as_ref())).await;
             connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map(TokioIo::new)
         }

@@ -64,7 +64,7 @@ impl ConfigText {
                 |_| Failure::failed(ERROR_CODE, format!("the recorded value of {name} is not valid TOML"));
             let mut value: Value = text.parse().map_err(invalid)?;
             let item = self.0.entry(name).or_insert(Item::None);
-            *value.decor_mut() = item.as_value().map(|old| old.decor().clone()).unwrap_or_default();
+            *value.decor_mut() = item.as_value().map_or_default(|old| old.decor().clone());
             *item = Item::Value(value);
         }
         Ok(self.0.to_string())

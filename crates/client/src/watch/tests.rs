@@ -231,7 +231,7 @@ async fn invalid_message_ends_watch_without_reconnect() {
     let node = MockServer::steps([Step::events(&[created(4), change(5), large], true)]).await;
     let mut watch = client(&[&node], LONG).watch_with_limit(WatchOptions::default(), 1_000);
     let (revisions, error) = changes(&mut watch, 2).await;
-    let message = error.map(|error| error.to_string()).unwrap_or_default();
+    let message = error.map_or_default(|error| error.to_string());
     assert!(message.contains("larger than 1000 bytes"), "{message}");
     assert_eq!((revisions, node.requests().len()), (vec![5], 1));
 }

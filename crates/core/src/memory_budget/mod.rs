@@ -497,7 +497,7 @@ impl Drop for Reservation {
 #[inline]
 fn try_add(counter: &AtomicUsize, amount: usize, limit: usize) -> bool {
     let add = |before: usize| before.checked_add(amount).filter(|sum| *sum <= limit);
-    counter.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add).is_ok()
+    counter.try_update(Ordering::SeqCst, Ordering::SeqCst, add).is_ok()
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ fn assert_documented(store: &Store, command: &str) {
     let current = cell(store, CURRENT, |key, value| format!("{}: {}", key.escape_ascii(), record(value)));
     let changes = cell(store, CHANGES, |key, value| {
         let StoredChange { kind, key: name, replaced, .. } = StoredChange::decode(value).unwrap();
-        let was = replaced.map(|replaced| format!(", was {}", record(replaced))).unwrap_or_default();
+        let was = replaced.map_or_default(|replaced| format!(", was {}", record(replaced)));
         let revision = i64::from_be_bytes(key[..8].try_into().unwrap());
         format!("{revision}: {kind:?} {}{was}", name.escape_ascii()).to_lowercase()
     });

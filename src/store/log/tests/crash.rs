@@ -39,7 +39,7 @@ async fn crash_test_child_process() {
             println!("done {step}");
         }
     });
-    for number in 1.. {
+    for number in 1..=u64::MAX {
         let step = model.choose(rng.random_input());
         println!("try {number}");
         match request(&store, &step).await {

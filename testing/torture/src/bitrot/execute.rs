@@ -321,7 +321,7 @@ impl<'c> ScriptRunner<'c> {
     pub(super) async fn read_final_state(&mut self) -> FinalState {
         let (started_at, restarted) = (Instant::now(), self.cluster.now());
         let started = self.cluster.stop().await.and_then(|()| self.cluster.heal());
-        let mut last_error = started.err().map(|error| format!("{error:#}")).unwrap_or_default();
+        let mut last_error = started.err().map_or_default(|error| format!("{error:#}"));
         while started_at.elapsed() < REPAIR_TIMEOUT
             && !self.cluster.nodes().any(Node::is_crash_looping)
             && !self.has_lost_quorum

@@ -107,8 +107,7 @@ impl<'a, 'h> Owners<'a, 'h> {
             return;
         }
         self.set(position, Owner::Operation(index));
-        let key_changes =
-            self.order.nth_revision(position).map(|(_, key_changes)| key_changes).unwrap_or_default();
+        let key_changes = self.order.nth_revision(position).map_or_default(|(_, key_changes)| key_changes);
         let all = response
             .effects()
             .all(|(key, effect)| key_changes.iter().any(|key_change| matches(key_change, key, effect)));
@@ -243,7 +242,7 @@ impl<'a, 'h> Owners<'a, 'h> {
             let Some(first) = key_changes.first() else { continue };
             let signature =
                 (first.event.key.as_str(), first.event.record.as_ref().map(|record| record.value.as_str()));
-            let suspects = suspects.get(&signature).map(Vec::as_slice).unwrap_or_default();
+            let suspects = suspects.get(&signature).map_or_default(Vec::as_slice);
             self.report_unattributed(revision, key_changes, suspects, floors, verdict);
         }
     }

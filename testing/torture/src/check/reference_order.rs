@@ -125,7 +125,7 @@ impl<'h> EventOrder<'h> {
     }
 
     fn chain(&self, key: &str) -> &[u32] {
-        self.chains.get(key).map(Vec::as_slice).unwrap_or_default()
+        self.chains.get(key).map_or_default(Vec::as_slice)
     }
 
     /// Returns the changes to `key` after `revision`.

@@ -258,5 +258,5 @@ fn require_state(item: &mut Item, state: State) {
 
 #[cfg(test)]
 pub(super) fn items_for_key(history: &History, key: &str) -> Vec<Item> {
-    Registers::collect(history).by_key.remove(key).map(|register| register.items).unwrap_or_default()
+    Registers::collect(history).by_key.remove(key).map_or_default(|register| register.items)
 }

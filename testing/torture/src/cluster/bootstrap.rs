@@ -34,7 +34,7 @@ impl Cluster {
         ensure!(!is_used, "{} contains an earlier run; remove it or choose another directory", dir.display());
         let certificates = settings.tls_enabled.then(|| Certificates::create(dir.join("certificates")));
         let certificates = certificates.transpose()?;
-        let dialer = certificates.as_ref().map(Certificates::dialer).unwrap_or_default();
+        let dialer = certificates.as_ref().map_or_default(Certificates::dialer);
         let mut cluster = Self {
             links: Links::default(),
             nodes: BTreeMap::new(),

@@ -96,7 +96,7 @@ impl Cluster {
 
     /// Returns the dialer with which clients connect to the nodes.
     pub fn dialer(&self) -> Dialer {
-        self.certificates.as_ref().map(Certificates::dialer).unwrap_or_default()
+        self.certificates.as_ref().map_or_default(Certificates::dialer)
     }
 
     /// Issues new certificates to a node and to the clients, if TLS is enabled. The old ones remain valid.

@@ -411,7 +411,7 @@ pub(crate) fn log_tail(path: &Path) -> String {
 
 /// Reads a log, replacing invalid UTF-8.
 pub(crate) fn read_log(path: &Path) -> String {
-    fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
+    fs::read(path).map_or_default(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// Kills the processes that a killed earlier run left running under `dir`.

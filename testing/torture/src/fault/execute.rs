@@ -328,7 +328,7 @@ impl ActiveFault {
     }
 
     async fn compare_log(&mut self, cluster: &mut Cluster, rank: Rank) -> StepStatus {
-        let waited = self.blocked_since.map(|since| since.elapsed()).unwrap_or_default();
+        let waited = self.blocked_since.map_or_default(|since| since.elapsed());
         let Some((id, applied)) = self.id(rank).zip(self.saved_applied_index) else {
             return StepStatus::Done;
         };

@@ -33,7 +33,7 @@ pub(in crate::migrate) struct Renewals {
 impl Renewals {
     /// Tells the operator of the process.
     pub(in crate::migrate) fn notice(&self) -> String {
-        let log = self.log.as_ref().map(|log| format!(" It reports its end in {log}")).unwrap_or_default();
+        let log = self.log.as_ref().map_or_default(|log| format!(" It reports its end in {log}"));
         format!(
             "Process {} on this machine renews in the new cluster the leases that the old one still renews.{log}",
             self.pid

@@ -7,7 +7,7 @@ use crate::cluster::{ArchiveFault, ControlFile, DiskFaults, FaultCounts, FaultDi
 
 fn words(path: &std::path::Path) -> Vec<u64> {
     let bytes = std::fs::read(path).unwrap();
-    bytes.chunks_exact(8).map(|word| u64::from_ne_bytes(word.try_into().unwrap())).collect()
+    bytes.as_chunks().0.iter().copied().map(u64::from_ne_bytes).collect()
 }
 
 #[test]
