@@ -247,8 +247,7 @@ unoptimized() {
 
 # quick COMMAND [ARGUMENT...]: runs Cargo for tests, lints and documentation, with Kvorum's own packages unoptimized.
 quick() {
-    local dir UNOPTIMIZED=(kvorum kvorum-examples)
-    # testing/preload is omitted: its output file has no hash in its name, so two builds of it would collide.
+    local dir UNOPTIMIZED=(kvorum kvorum-examples kvorum-torture-preload)
     for dir in "$ROOT"/crates/* "$ROOT"/testing/{conformance,test-support,mock-server,harness,torture}; do
         UNOPTIMIZED+=("kvorum-${dir##*/}")
     done

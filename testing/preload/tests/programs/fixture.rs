@@ -4,9 +4,9 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
 use std::process::{Command, Output};
 
+use kvorum_test_support::preload_library;
 use tempfile::TempDir;
 
 use crate::layout;
@@ -53,7 +53,7 @@ impl Fixture {
         Command::new(program)
             .args(args)
             .current_dir(self.root.path())
-            .env("LD_PRELOAD", library())
+            .env("LD_PRELOAD", preload_library())
             .env(layout::ENV_CONTROL.to_str().unwrap(), self.root.path().join("control"))
             .env(layout::ENV_DATA.to_str().unwrap(), dir("data"))
             .env(layout::ENV_ARCHIVE.to_str().unwrap(), dir("archive"))
@@ -80,13 +80,4 @@ impl Fixture {
         let output = self.run("date", &["+%s"]);
         String::from_utf8(output.stdout).unwrap().trim().parse().unwrap()
     }
-}
-
-/// Finds the built library next to this test binary.
-fn library() -> PathBuf {
-    let name = "libkvorum_torture_preload.so";
-    let test = std::env::current_exe().unwrap();
-    let dirs = test.ancestors().skip(1).take(2);
-    let found = dirs.map(|dir| dir.join(name)).find(|path| path.exists());
-    found.expect("cargo builds the library before this test")
 }

@@ -86,7 +86,7 @@ fn preloaded_program_sees_injected_fault() {
     std::fs::create_dir_all(data.join("log")).unwrap();
     let run = |program: &str, args: &[&str]| {
         let mut command = Command::new(program);
-        command.args(args).env("LD_PRELOAD", super::preload());
+        command.args(args).env("LD_PRELOAD", kvorum_test_support::preload_library());
         command.env(layout::ENV_CONTROL.to_str().unwrap(), &path);
         command.env(layout::ENV_DATA.to_str().unwrap(), &data).output().unwrap()
     };

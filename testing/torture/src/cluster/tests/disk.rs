@@ -72,7 +72,7 @@ fn lying_disk_loses_synced_data() {
         let of = format!("of={}", data.join("a").display());
         let mut command = Command::new("dd");
         command.args(["if=/dev/urandom", &of, "bs=5000", "count=1", "conv=fsync"]);
-        command.env("LD_PRELOAD", super::preload());
+        command.env("LD_PRELOAD", kvorum_test_support::preload_library());
         command.env(layout::ENV_CONTROL.to_str().unwrap(), parent.join("control"));
         command.env(layout::ENV_DATA.to_str().unwrap(), data.canonicalize().unwrap());
         assert!(command.output().unwrap().status.success());
