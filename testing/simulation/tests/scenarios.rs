@@ -123,7 +123,7 @@ fn no_fault_loses_a_deferred_renewal() {
         json!({"fault": {"all_fsync": 1}, "fsync_ms": 300}),
         json!({"fault": {"kill_leaders": [3, 4_000]}, "fsync_ms": 200, "seconds": 30}),
     ] {
-        scenario["seconds"] = scenario["seconds"].as_u64().unwrap_or(20).into();
+        scenario["seconds"] = scenario["seconds"].as_u64().unwrap_or(0).max(20).into();
         let expected = json!({"early_expiries": 0, "invisible_renewals": 0});
         let observed = assert_observed(&with_lapsing_leases(scenario), &expected);
         assert!(observed["lapsed_leases"].as_u64() > Some(300), "{observed}");
