@@ -8,7 +8,7 @@ use etcd_client::{
 };
 use hdrhistogram::Histogram;
 use http_body_util::{BodyExt, Full};
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
