@@ -23,7 +23,7 @@ use openraft::metrics::RaftMetrics;
 
 use super::admission::point_reads::PointReads;
 use super::admission::scan_limiter::ScanLimiter;
-use super::store::recovery::health::StorageHealth;
+use super::store::health::StorageHealth;
 use crate::deadline::Deadline;
 use crate::openraft_network::{Transport, VoteGuard};
 use crate::raft_types::with_raft_state;

@@ -156,7 +156,8 @@ const RUST_DIRS: [&str; 4] = ["src", "crates", "testing", "tests"];
 const OWN_WORKSPACES: [&str; 2] = ["testing/fuzz", "testing/simulation"];
 
 /// Directories whose files must not import each other cyclically.
-const ACYCLIC_DIRS: [&str; 7] = [
+const ACYCLIC_DIRS: [&str; 8] = [
+    "src/store",
     "src/service",
     "src/consensus",
     "src/members",

@@ -36,8 +36,8 @@ use crate::consensus::raft_status::RaftStatus;
 use crate::context::NodeContext;
 use crate::members::Members;
 use crate::store::Level;
-use crate::store::recovery::health::request_scrub;
-use crate::store::recovery::marker::remove_old_copy;
+use crate::store::health::request_scrub;
+use crate::store::recovery::set_aside::remove_old_copy;
 use crate::tasks;
 use crate::watch::WatchHub;
 

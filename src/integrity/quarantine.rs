@@ -20,7 +20,7 @@ use crate::backups::revision_times::unix_ms;
 use crate::members::leadership::policy::Reason;
 use crate::store::data_dir::DataDir;
 use crate::store::data_dir::membership_cache::CachedMembership;
-use crate::store::recovery::marker::{RepairMarker, Stage};
+use crate::store::health::repair_marker::{RepairMarker, Stage};
 use crate::tasks;
 
 /// Timeout for transferring leadership, and for canceling watches.

@@ -10,7 +10,7 @@ use kvorum_core::error::StorageError;
 
 use super::StartError;
 use crate::store::data_dir::{DataDir, remove_dir};
-use crate::store::recovery::marker;
+use crate::store::recovery::set_aside;
 
 /// The scratch directory, in the data directory.
 const PROBE_DIR: &str = "checkpoint-probe";
@@ -28,7 +28,7 @@ pub(super) fn check(data: &DataDir) -> Result<(), StartError> {
     if error.is_disk_full() {
         return Ok(());
     }
-    if marker::is_empty(data) && data.cluster_state().is_none() {
+    if set_aside::is_empty(data) && data.cluster_state().is_none() {
         return Err(StartError::NoSnapshots(error));
     }
     tracing::warn!(

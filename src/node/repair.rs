@@ -18,9 +18,10 @@ use crate::openraft_network::wire::Encoding;
 use crate::service::{QuarantinedNode, restart_for_repair};
 use crate::store::DiskSpace;
 use crate::store::data_dir::DataDir;
-use crate::store::recovery::health::request_scrub;
-use crate::store::recovery::marker::{self, RepairMarker, Scope};
+use crate::store::health::repair_marker::RepairMarker;
+use crate::store::health::request_scrub;
 use crate::store::recovery::rebuild_state::{RecoveryBase, find_recovery_base};
+use crate::store::recovery::set_aside::{self, Scope};
 
 /// How long a node needs, on top of election timeouts, to notice that its leader has lost quorum.
 const QUORUM_LOSS_DETECTION: Duration = Duration::from_secs(3);
@@ -44,13 +45,13 @@ pub(super) async fn repair_if_pending(
     space.fit_reserve(u64::MAX);
     let replace = |scope: Scope<'_>| {
         with_liveness(config, "replacing its corrupt data", || {
-            marker::begin_repair(data, &space, marker.clone(), scope)
+            set_aside::begin_repair(data, &space, marker.clone(), scope)
         })?;
         Ok(true)
     };
 
     // An interrupted repair may have left nothing but the marker file.
-    if !marker::is_empty(data) {
+    if !set_aside::is_empty(data) {
         let base = with_liveness(config, "verifying its log and snapshot for a repair", || {
             recovery_base(data, &marker)
         });
@@ -132,7 +133,8 @@ fn recovery_base(data: &DataDir, marker: &RepairMarker) -> Result<Option<Recover
 pub(super) fn restart_if_corrupt(error: StartError, config: &Config, data: &DataDir) -> StartError {
     let is_certain = |corruption: &&StorageError| {
         // The log may belong to another node whose disk was mounted here by mistake.
-        !matches!(corruption, StorageError::LogBehindState { .. }) || !marker::log_is_on_separate_disk(data)
+        !matches!(corruption, StorageError::LogBehindState { .. })
+            || !set_aside::log_is_on_separate_disk(data)
     };
     let corruption = error.corruption().filter(is_certain).cloned();
     let Some(corruption) = corruption else { return error };

@@ -20,9 +20,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::StateMachineStore;
+use super::data_dir::BALLAST;
 
-/// Name of the ballast file in the data directory, and in the directory of a log that has its own disk.
-pub(super) const BALLAST: &str = "BALLAST";
 /// Maximum ballast size, enough to flush the log's memtables when it is opened.
 const MAX_BALLAST_BYTES: u64 = 64 << 20;
 /// Name of the file in the data directory that holds the space for flushing a large write buffer.

@@ -9,6 +9,7 @@ pub mod auth_tokens;
 pub mod data_dir;
 pub mod disk_space;
 pub mod event_cache;
+pub mod health;
 pub mod lease_table;
 pub mod log;
 pub mod partial_snapshot;

@@ -26,7 +26,7 @@ use kvorum_rocksdb_manifest::ManifestError;
 use super::applied_state::Applied;
 pub(super) use super::data_dir::remove_dir;
 use super::data_dir::sync_dir;
-use super::recovery::corruption_reports::CorruptionTracker;
+use super::health::corruption_reports::CorruptionTracker;
 use crate::SnapshotMeta;
 
 /// Prefix of directories that are still being written. They are removed at startup.

@@ -472,7 +472,7 @@ async fn recover_command_loses_nothing_with_two_corrupt_logs() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_is_live_and_not_ready_during_a_long_repair() {
     use kvorum::store::data_dir::DataDir;
-    use kvorum::store::recovery::marker::{RepairMarker, Stage};
+    use kvorum::store::health::repair_marker::{RepairMarker, Stage};
     use rustix::fs::{CWD, FileType, Mode, mknodat};
 
     let mut cluster = Builder::new().bootstrap(1).await;

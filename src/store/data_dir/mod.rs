@@ -74,6 +74,8 @@ pub use self::marker::Marker;
 
 /// Name of the file that holds the local operator's token.
 const OPERATOR_TOKEN: &str = "operator-token";
+/// Name of the ballast file in the data directory, and in the directory of a log that has its own disk.
+pub(super) const BALLAST: &str = "BALLAST";
 /// Name of the staging directory in which a restore builds the state.
 pub const RESTORING: &str = "restoring";
 
@@ -400,7 +402,7 @@ impl DataDir {
     /// Returns the size of the Raft log's files, including its WAL. Unreadable files count as zero.
     pub fn log_bytes(&self) -> u64 {
         let Ok(files) = fs::read_dir(self.log()) else { return 0 };
-        let files = files.flatten().filter(|file| file.file_name() != super::disk_space::BALLAST);
+        let files = files.flatten().filter(|file| file.file_name() != BALLAST);
         files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum()
     }
 

@@ -14,12 +14,12 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::{FatalHook, LogOptions};
+use crate::store::health::corruption_reports::CorruptionTracker;
 use crate::store::log::cache::{Cached, TailCache};
 use crate::store::log::db::{Extent, LogDb};
 use crate::store::log::metrics::Counters;
 use crate::store::log::size_index::LogSizes;
 use crate::store::log::timeline::Timeline;
-use crate::store::recovery::corruption_reports::CorruptionTracker;
 use crate::{Entry, LogId, Vote, tasks};
 
 /// Maximum number of entries copied from the cache per lock acquisition.

@@ -49,8 +49,8 @@ use super::auth_tokens::TokenTable;
 use super::data_dir::Marker;
 use super::event_cache::RecentEvents;
 use super::generation::{self, Generation};
+use super::health::corruption_reports::{CorruptionReports, CorruptionTracker};
 use super::lease_table::LeaseTable;
-use super::recovery::corruption_reports::{CorruptionReports, CorruptionTracker};
 use crate::LogId;
 use crate::raft_types::has_vote;
 

@@ -17,7 +17,7 @@ use crate::store::auth_tokens::{Now, TokenTable};
 use crate::store::data_dir::{DataDir, Marker};
 use crate::store::event_cache::{EVENT_CACHE_BYTES, RecentEvents};
 use crate::store::generation::{self, Generation};
-use crate::store::recovery::corruption_reports::CorruptionTracker;
+use crate::store::health::corruption_reports::CorruptionTracker;
 use crate::store::{LeaseTable, apply};
 use crate::{LogId, StoredMembership};
 

@@ -21,12 +21,12 @@ use kvorum::store::data_dir::{
     ClusterState, DataDir, DataDirError, LogPosition, claim_restored, force_new_cluster_at_start, sync_dir,
     write_atomically,
 };
+use kvorum::store::health::repair_marker::{RepairMarker, Stage};
 use kvorum::store::recovery::force_new_cluster::{
     ReplacedCluster, bump_revision, remove_log, set_former_archive,
 };
 use kvorum::store::recovery::inspect::{DataDirReport, Readability, committed_revision, finish_log};
 use kvorum::store::recovery::leases::retire_leases;
-use kvorum::store::recovery::marker::{RepairMarker, Stage};
 use kvorum::store::recovery::salvage::{SalvageSource, StagedState, beyond_log};
 use kvorum::store::recovery::verify_state::verify_state_offline;
 use kvorum::{Entry, LogId};

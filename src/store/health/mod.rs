@@ -2,6 +2,9 @@
 //!
 //! The `integrity` module records the findings. Every code path that serves data checks here first.
 
+pub mod corruption_reports;
+pub mod repair_marker;
+
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -10,8 +13,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use self::repair_marker::{RepairMarker, Stage};
 use crate::store::data_dir::{DataDir, Marker};
-use crate::store::recovery::marker::{RepairMarker, Stage};
 
 /// Name of the marker file that is present from a report of corruption until a scrub has passed.
 const SCRUB_PENDING: &str = "scrub-pending";
