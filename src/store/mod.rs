@@ -11,6 +11,7 @@ pub mod disk_space;
 pub mod event_cache;
 pub mod health;
 pub mod lease_table;
+pub mod lineage;
 pub mod log;
 pub mod partial_snapshot;
 pub(crate) mod recent_bytes;

@@ -11,8 +11,8 @@ use kvorum_mvcc::EngineOptions;
 use super::*;
 use crate::backups::revision_times::unix_ms;
 use crate::node::replica::testing::{NOWHERE, Node, eventually};
+use crate::store::lineage::set_former_archive;
 use crate::store::log::codec::read_entry;
-use crate::store::recovery::force_new_cluster::set_former_archive;
 use crate::store::replay::{Until, replay};
 
 const DAY: Duration = Duration::from_secs(86_400);

@@ -13,7 +13,7 @@ use super::log_shipping::{Chain, ChainTail};
 use super::progress::ArchiveMetrics;
 use super::{Archiver, ArchiverState, NodeHandles, POLL_INTERVAL};
 use crate::consensus::raft_status::RaftStatus;
-use crate::store::recovery::force_new_cluster::former_archive;
+use crate::store::lineage::former_archive;
 
 /// Maximum number of threads for the archiver's file I/O.
 const MAX_IO_THREADS: usize = 8;

@@ -19,9 +19,8 @@ use twox_hash::XxHash3_64;
 
 use super::{ChecksumPolicy, ENGINE_OPTIONS, build};
 use crate::store::data_dir::{DataDir, create_dir, force_new_cluster_at_start, sync_dir};
-use crate::store::recovery::force_new_cluster::{
-    clear, complete_state, initial_store_dir, set_former_archive,
-};
+use crate::store::lineage::set_former_archive;
+use crate::store::recovery::force_new_cluster::{clear, complete_state, initial_store_dir};
 use crate::store::recovery::leases::retire_leases;
 
 /// The versions of etcd whose files are understood.

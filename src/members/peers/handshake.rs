@@ -20,9 +20,7 @@ use crate::openraft_network::{JoinError, Transport, peer_key};
 use crate::store::Level;
 use crate::store::data_dir::membership_cache::CachedMembership;
 use crate::store::data_dir::{ClusterId, LogPosition};
-use crate::store::recovery::force_new_cluster::{
-    ReplacedCluster, cluster_of, former_archive, replaced_clusters, root_cluster,
-};
+use crate::store::lineage::{ReplacedCluster, cluster_of, former_archive, replaced_clusters, root_cluster};
 
 /// The request of a handshake.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,7 +13,7 @@ use kvorum_mvcc::{ChangePage, ChangesQuery, ScanBudget, Store, Versions, Version
 
 use super::Caller;
 use crate::consensus::consistency::Consistency;
-use crate::store::recovery::force_new_cluster::began_empty;
+use crate::store::lineage::began_empty;
 
 /// Versions of a key, with their timestamps.
 #[derive(Debug, Clone, PartialEq, Eq)]

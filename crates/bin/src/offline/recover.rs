@@ -22,9 +22,8 @@ use kvorum::store::data_dir::{
     write_atomically,
 };
 use kvorum::store::health::repair_marker::{RepairMarker, Stage};
-use kvorum::store::recovery::force_new_cluster::{
-    ReplacedCluster, bump_revision, remove_log, set_former_archive,
-};
+use kvorum::store::lineage::{ReplacedCluster, set_former_archive};
+use kvorum::store::recovery::force_new_cluster::{bump_revision, remove_log};
 use kvorum::store::recovery::inspect::{DataDirReport, Readability, committed_revision, finish_log};
 use kvorum::store::recovery::leases::retire_leases;
 use kvorum::store::recovery::salvage::{SalvageSource, StagedState, beyond_log};

@@ -4,8 +4,9 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::RangedU64ValueParser;
 use kvorum::store::apply::load_auth_store;
+use kvorum::store::lineage::set_former_archive;
 use kvorum::store::recovery::force_new_cluster::{
-    LeasedKeys, bump_revision, complete_state, count_keys, initial_store_dir, leased_keys, set_former_archive,
+    LeasedKeys, bump_revision, complete_state, count_keys, initial_store_dir, leased_keys,
 };
 use kvorum::store::recovery::leases::retire_leases;
 use kvorum::store::replay::Replayed;

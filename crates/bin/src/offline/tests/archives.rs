@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use kvorum::store::recovery::force_new_cluster::former_archive;
+use kvorum::store::lineage::former_archive;
 use kvorum_archive::{Archive, ChainEnd, Position, Sample, Segment, SegmentHeader, Target};
 use kvorum_cli::history::HistorySource as _;
 use kvorum_core::codec::Writer as _;
