@@ -33,7 +33,7 @@
 //!
 //! A data directory belongs to one node, and to one cluster for as long as it holds any of that cluster's
 //! data. This module rejects directories that it does not recognize, and never deletes files that it did not
-//! create.
+//! create. An empty directory can be reserved for a restore, during which no node starts in it.
 //!
 //! `identity.rs` handles `IDENTITY`, `cluster_state.rs` the node's cluster membership, `lock.rs` `LOCK`,
 //! `marker.rs` the marker files, `fence.rs` fencing, `etcd_files.rs` the files of etcd, and
@@ -55,14 +55,15 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use kvorum_config::locate_data_dir;
 use kvorum_core::NodeId;
 use kvorum_core::error::StorageError;
 use parking_lot::Mutex;
 
 pub use self::atomic_write::{
-    create_dir, missing_dirs, remove_dir, reserve, sync_dir, unlinked_file, write_atomically,
+    create_dir, missing_dirs, remove_dir, sync_dir, unlinked_file, write_atomically,
 };
-use self::atomic_write::{create_root, create_subdirs, ensure_no_unrelated_files};
+use self::atomic_write::{create_root, create_subdirs, ensure_writable};
 pub use self::cluster_state::claim_restored;
 pub use self::etcd_files::{EtcdFiles, IMPORTED, LOCK_OUT, TAKEOVER, move_restored_into};
 pub use self::fence::Fence;
@@ -422,6 +423,54 @@ impl DataDir {
     }
 }
 
+/// Creates `root` if needed and reserves it for a restore: no node starts there while the returned lock is
+/// held. It must be empty, apart from the leftovers of an interrupted restore.
+///
+/// # Errors
+/// [`DataDirError`] if it already is a data directory, contains unrelated files, or is locked.
+pub fn reserve(root: &Path) -> Result<File, DataDirError> {
+    let check = || {
+        if locate_data_dir(root).join("IDENTITY").exists() {
+            return Err(DataDirError::AlreadyExists(root.into()));
+        }
+        // The finished state is moved out of the staging directory, which remains until the restore ends.
+        let own: &[&str] = if root.join(RESTORING).exists() { &[RESTORING, "state"] } else { &[] };
+        ensure_no_unrelated_files(root, own)
+    };
+    check()?;
+    create_root(root)?;
+    let lock = lock(root)?;
+    // Check again: another process may have initialized the directory before we got the lock.
+    check()?;
+    Ok(lock)
+}
+
+/// Checks that `root` is writable, and contains only `own` and the files that an empty data directory may have.
+fn ensure_no_unrelated_files(root: &Path, own: &[&str]) -> Result<(), DataDirError> {
+    ensure_writable(root)?;
+    if !own.contains(&RESTORING) && root.join(RESTORING).exists() {
+        return Err(DataDirError::RestoreIncomplete(root.into()));
+    }
+
+    let entries = match fs::read_dir(root) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(StorageError::file("reading the directory", root, &error).into()),
+    };
+    for entry in entries {
+        let entry = entry.map_err(|error| StorageError::file("reading the directory", root, &error))?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        // The first two are left by a first start that crashed before writing the identity. An operator may
+        // have added a secret, and a fresh file system has `lost+found`.
+        let is_expected =
+            matches!(name.as_str(), "LOCK" | "IDENTITY.new" | "secret" | OPERATOR_TOKEN | "lost+found");
+        if !is_expected && !own.contains(&name.as_str()) {
+            return Err(DataDirError::NotEmpty { path: root.into(), found: name });
+        }
+    }
+    Ok(())
+}
+
 /// Returns the directory under `root` that is used for test restores of the archive.
 pub fn test_restore_dir(root: &Path) -> PathBuf {
     root.join("test-restore")
@@ -506,5 +555,31 @@ mod tests {
         drop(DataDir::open(tmp.path(), 1).unwrap());
         let error = DataDir::open(tmp.path(), 2).unwrap_err();
         assert!(error.to_string().contains("--id 1"), "{error}");
+    }
+
+    #[test]
+    fn reserve_accepts_empty_or_partly_restored_dir() {
+        let tmp = tempfile::tempdir().unwrap();
+        let root = tmp.path().join("new/data");
+        let reserved = reserve(&root).unwrap();
+        assert!(matches!(DataDir::open(&root, 1), Err(DataDirError::Locked(_))));
+        drop(reserved);
+        fs::write(root.join("secret"), "horse").unwrap();
+        fs::create_dir(root.join("state")).unwrap();
+        assert!(matches!(reserve(&root), Err(DataDirError::NotEmpty { .. })));
+        fs::create_dir(root.join(RESTORING)).unwrap();
+        assert!(matches!(DataDir::open(&root, 1), Err(DataDirError::RestoreIncomplete(_))));
+        assert!(matches!(DataDir::open_stopped(&root), Err(DataDirError::RestoreIncomplete(_))));
+        drop(reserve(&root).unwrap());
+        force_new_cluster_at_start(&root, 1).unwrap();
+        assert!(matches!(reserve(&root), Err(DataDirError::AlreadyExists(_))));
+    }
+
+    #[test]
+    fn unrelated_dir_is_rejected_and_untouched() {
+        let tmp = tempfile::tempdir().unwrap();
+        fs::write(tmp.path().join("thesis.tex"), "precious").unwrap();
+        assert!(matches!(DataDir::open(tmp.path(), 1), Err(DataDirError::NotEmpty { .. })));
+        assert_eq!(fs::read_dir(tmp.path()).unwrap().count(), 1);
     }
 }
