@@ -352,7 +352,7 @@ fn write(
     writer: &mut etcd::Writer<impl Write>,
     is_cancelled: impl Fn() -> bool,
 ) -> Result<(), ExportError> {
-    writer.auth(auth_store_in_dump(dump)?.to_etcd())?;
+    writer.auth(super::etcd_auth::to_etcd(&auth_store_in_dump(dump)?))?;
     writer.alarms(dump.alarms()?.into_iter().map(alarm).collect());
 
     let ended_leases = leases::write(dump, writer)?;

@@ -7,6 +7,7 @@
 
 pub(crate) mod archiver;
 pub mod backup;
+pub(crate) mod etcd_auth;
 pub mod etcd_export;
 #[cfg(not(feature = "simulation"))]
 pub mod etcd_import;

@@ -40,6 +40,7 @@ use kvorum_mvcc::{EngineOptions, Lease, OLDEST_REVISION, Record, Store};
 use twox_hash::XxHash3_64;
 
 use self::history::HistoryLoader;
+use super::etcd_auth;
 use crate::store::apply::{granted, save_auth_store};
 
 /// Engine memory sizes: enough for one pass over a state, with a node or two running on the same machine.
@@ -382,7 +383,7 @@ impl<'a> Snapshot<'a> {
     fn load_auth(&self, store: &Store, summary: &mut ImportSummary) -> Result<(), EtcdImportError> {
         let auth_error = |reason: String| EtcdImportError::Auth { path: self.path.to_owned(), reason };
         let auth = self.reader.auth().map_err(|error| self.unreadable(error))?;
-        let (auth_store, skipped) = AuthStore::from_etcd(auth, generate_peer_key()?)
+        let (auth_store, skipped) = etcd_auth::from_etcd(auth, generate_peer_key()?)
             .map_err(|error| auth_error(error.to_string()))?;
         summary.users = auth_store.users().count();
         summary.permissions_skipped = skipped;

@@ -12,12 +12,12 @@ use std::fs::File;
 use std::path::Path;
 
 use kvorum_config::{KEY_BYTES_CEILING, VALUE_BYTES_CEILING};
-use kvorum_core::auth::AuthStore;
 use kvorum_etcd_snapshot as etcd;
 use kvorum_mvcc::{EngineOptions, Store};
 use twox_hash::XxHash3_64;
 
 use super::{ChecksumPolicy, ENGINE_OPTIONS, build};
+use crate::backups::etcd_auth;
 use crate::store::data_dir::{DataDir, create_dir, force_new_cluster_at_start, sync_dir};
 use crate::store::lineage::set_former_archive;
 use crate::store::recovery::force_new_cluster::{clear, complete_state, initial_store_dir};
@@ -122,7 +122,7 @@ fn metadata_refusals(reader: &etcd::Reader) -> Result<Vec<String>, etcd::ReadErr
         );
     }
 
-    if let Err(error) = AuthStore::from_etcd(reader.auth()?, String::new()) {
+    if let Err(error) = etcd_auth::from_etcd(reader.auth()?, String::new()) {
         refusals.push(format!("a user or role cannot be imported ({error}); replace it in etcd"));
     }
     Ok(refusals)

@@ -18,7 +18,9 @@ pub use change::AuthChange;
 pub use error::{AuthError, Denial};
 pub use principal::{Principal, Proof, TokenId};
 pub use required_permissions::{Request, RequiredPermission};
-pub use store::{AuthStore, OldPassword, Permission, PermissionType, Role, User};
+pub use store::{
+    AuthStore, FIRST_REVISION, OldPassword, Permission, PermissionType, Role, User, is_valid_range,
+};
 
 /// Name of the user that must exist to enable authentication, and of the superuser role.
 pub const ROOT: &str = "root";

@@ -15,13 +15,12 @@ use crate::codec::{DecodeError, Encode, Reader, Writer as _};
 use crate::keyspace::{KeyRange, KeySet};
 
 mod encoding;
-mod etcd;
 mod user;
 
 pub use user::{OldPassword, User};
 
 /// Revision of an auth store that has never changed, as in etcd.
-const FIRST_REVISION: u64 = 1;
+pub const FIRST_REVISION: u64 = 1;
 
 /// Returns the first key at or after the given one that is attached to the lease.
 type LeaseKeyLookup<'a, E> = dyn FnMut(i64, &Bytes) -> Result<Option<Bytes>, E> + 'a;
@@ -163,6 +162,20 @@ impl fmt::Debug for AuthStore {
 }
 
 impl AuthStore {
+    /// Assembles the store of another cluster, at its auth `revision`. If authentication `was_disabled` there, earlier
+    /// logins stay invalid.
+    pub fn imported(
+        enabled: bool,
+        was_disabled: bool,
+        revision: u64,
+        peer_key: String,
+        users: BTreeMap<String, Arc<User>>,
+        roles: BTreeMap<String, Arc<Role>>,
+    ) -> Self {
+        let min_login_revision = if was_disabled { revision } else { 0 };
+        Self { enabled, revision, min_login_revision, peer_key, users, roles, hash: OnceLock::new() }
+    }
+
     /// Returns whether authentication is enabled.
     pub fn is_enabled(&self) -> bool {
         self.enabled
@@ -613,7 +626,7 @@ fn protect_built_in(role: &str) -> Result<(), AuthError> {
 }
 
 /// Returns whether the range is non-empty and its start key is not empty.
-fn is_valid_range(keys: &KeyRange) -> bool {
+pub fn is_valid_range(keys: &KeyRange) -> bool {
     !keys.start().is_empty() && keys.end().is_none_or(|end| end > *keys.start())
 }
 

@@ -36,7 +36,7 @@ pub struct User {
 
 impl User {
     /// Creates a user who has existed since the auth revision `since`.
-    pub(super) fn new(hash: String, no_password: bool, roles: BTreeSet<String>, since: u64) -> Self {
+    pub fn new(hash: String, no_password: bool, roles: BTreeSet<String>, since: u64) -> Self {
         Self {
             hash,
             no_password,
