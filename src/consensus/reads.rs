@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::TryFutureExt as _;
-use kvorum_api::human_size;
 use kvorum_core::error::Error;
 use kvorum_core::mutants::Mutant;
+use kvorum_units::human_size;
 
 use super::consistency::Consistency;
 use super::readiness::Connectivity;

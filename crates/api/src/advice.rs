@@ -3,6 +3,7 @@
 //! A node returns it from `/v1/members`, and the CLI and the console display it. `docs/how-to/disaster-recovery.md`
 //! explains the commands.
 
+use kvorum_units::human_size;
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
@@ -366,23 +367,4 @@ fn host_and_port(member: &MemberStatus) -> (&str, &str) {
 fn word<'a>(text: &'a str, placeholder: &'a str) -> &'a str {
     let is_plain = !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "_-.:".contains(c));
     if is_plain { text } else { placeholder }
-}
-
-/// Formats a size in binary units: `512 B`, `1.5 MiB`.
-pub fn human_size(bytes: u64) -> String {
-    const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
-    if bytes < 1024 {
-        return format!("{bytes} B");
-    }
-    let mut size = bytes as f64;
-    let mut unit = "B";
-    for next in UNITS {
-        // Rounded to one decimal, 1023.95 would print as 1024.0.
-        if size < 1023.95 {
-            break;
-        }
-        size /= 1024.0;
-        unit = next;
-    }
-    format!("{size:.1} {unit}")
 }

@@ -100,8 +100,11 @@ pub(crate) async fn export(args: ExportArgs, io: &mut Io<'_>) -> Result<(), Fail
     };
 
     let ExportStats { keys, leased, locks, expired, revision, gaps, .. } = exported;
-    let summary =
-        format!("exported {} at revision {}", crate::pluralize(keys, "key"), revision.unwrap_or_default());
+    let summary = format!(
+        "exported {} at revision {}",
+        kvorum_units::pluralize(keys, "key"),
+        revision.unwrap_or_default()
+    );
     if args.out.is_some() {
         let done = Object::new(json!({ "exported": keys, "leased": leased, "revision": revision }));
         let done = done.some("expired_skipped", (expired > 0).then_some(expired));
@@ -116,14 +119,14 @@ pub(crate) async fn export(args: ExportArgs, io: &mut Io<'_>) -> Result<(), Fail
     if leased > 0 && !is_reported {
         io.notice(&format!(
             "{} had a lease, and will expire after an import",
-            crate::pluralize(leased, "key")
+            kvorum_units::pluralize(leased, "key")
         ));
     }
     if expired > 0 && !is_reported {
-        io.notice(&format!("skipped {} whose lease has ended", crate::pluralize(expired, "key")));
+        io.notice(&format!("skipped {} whose lease has ended", kvorum_units::pluralize(expired, "key")));
     }
     if locks > 0 && !is_reported {
-        io.notice(&format!("skipped {} of locks and elections", crate::pluralize(locks, "key")));
+        io.notice(&format!("skipped {} of locks and elections", kvorum_units::pluralize(locks, "key")));
     }
     if gaps.is_empty() { Ok(()) } else { Err(incomplete(&gaps)) }
 }
@@ -195,7 +198,7 @@ async fn to_file(
     io.stage_on_terminal("exporting");
     while let Some(page) = next_page(client, &mut scan, &mut exported).await? {
         write_lines(&mut out, &page, &exported).map_err(write_error)?;
-        io.detail(&crate::pluralize(exported.keys, "key"));
+        io.detail(&kvorum_units::pluralize(exported.keys, "key"));
     }
     io.clear_progress();
     exported.revision = scan.revision();

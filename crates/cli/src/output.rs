@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use clap::builder::styling::{AnsiColor, Style};
 use comfy_table::{ContentArrangement, Table, presets};
-pub(crate) use kvorum_api::human_size;
 use kvorum_client::{Item, insert_bytes};
+pub(crate) use kvorum_units::{human_size, pluralize};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
@@ -308,12 +308,6 @@ impl Io<'_> {
     }
 }
 
-/// Formats a count with its noun: `1 key`, `2 keys`.
-pub fn pluralize(count: u64, name: &str) -> String {
-    let plural = if count == 1 { "" } else { "s" };
-    format!("{count} {name}{plural}")
-}
-
 /// Quotes `word` as one argument for a POSIX shell or fish. Backslashes go outside the quotes, because fish
 /// treats them as escapes inside.
 pub(crate) fn shell_quote(word: &str) -> String {
@@ -448,20 +442,6 @@ mod tests {
         let cut = format!("{}… (1.0 MiB)", "ü".repeat(MAX_CELL_CHARS));
         assert_eq!(cell("ü".repeat(512 << 10).as_bytes()), cut);
         assert!(cell(&[0xff; 1_000]).ends_with("\\xff… (1000 B)"));
-    }
-
-    #[test]
-    fn human_size_rounds_to_unit() {
-        for (bytes, output) in [
-            (0, "0 B"),
-            (1023, "1023 B"),
-            (1024, "1.0 KiB"),
-            (1_572_864, "1.5 MiB"),
-            (1_048_575, "1.0 MiB"),
-            (u64::MAX, "16384.0 PiB"),
-        ] {
-            assert_eq!(human_size(bytes), output);
-        }
     }
 
     #[test]

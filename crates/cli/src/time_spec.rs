@@ -9,6 +9,7 @@ use std::time::UNIX_EPOCH;
 use jiff::Timestamp;
 use jiff::fmt::temporal::DateTimeParser;
 use jiff::tz::{Disambiguation, Offset, TimeZone};
+pub(crate) use kvorum_units::{format_elapsed, format_time};
 
 /// Smaller numbers are assumed to be revisions. As Unix seconds, this is a date in 2001.
 const MIN_UNIX_SECONDS: u64 = 1_000_000_000;
@@ -88,22 +89,6 @@ pub fn parse_point_in_time(text: &str) -> Result<PointInTime, String> {
     }
     let revision = text.parse::<i64>().ok().filter(|revision| *revision > 0).map(PointInTime::Revision);
     revision.ok_or_else(|| format!("a revision must be between 1 and {}", i64::MAX))
-}
-
-/// Formats a time to the second, as in `2026-12-12 14:03:07 UTC`. [`parse_time`] accepts the result.
-pub fn format_time(ms: u64) -> String {
-    format_utc(ms, "%F %T UTC")
-}
-
-/// Formats an elapsed time in whole units, as in `6 min`.
-pub fn format_elapsed(ms: u64) -> String {
-    let seconds = ms / 1_000;
-    match seconds {
-        0..=119 => format!("{seconds} s"),
-        120..=7_199 => format!("{} min", seconds / 60),
-        7_200..=172_799 => format!("{} h", seconds / 3_600),
-        _ => format!("{} days", seconds / 86_400),
-    }
 }
 
 /// Returns the current time in Unix milliseconds.

@@ -1,4 +1,4 @@
-//! Parsers for the durations and sizes in Kvorum's options.
+//! Parses the durations and sizes in Kvorum's options, and formats sizes, counts and times for its messages.
 //!
 //! Flags, environment variables and the configuration file share one syntax. A duration is one or more
 //! numbers with units, such as `500ms`, `1.5s`, `1h30m` or `2 days`; an option either requires the unit or
@@ -6,9 +6,13 @@
 //!
 //! Errors are messages for the user, so the parsers can be passed to clap's `value_parser`.
 
+mod format;
+
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::time::Duration;
+
+pub use self::format::{format_elapsed, format_time, human_size, pluralize};
 
 /// Parses a duration in which every number has a unit. Returns `None` if `text` is no such duration.
 pub fn duration_with_unit(text: &str) -> Option<Duration> {

@@ -37,6 +37,7 @@ use kvorum_core::command::MAX_BUMPED_REVISION;
 use kvorum_core::error::StorageError;
 use kvorum_etcd_snapshot as etcd;
 use kvorum_mvcc::{EngineOptions, Lease, OLDEST_REVISION, Record, Store};
+use kvorum_units::pluralize;
 use twox_hash::XxHash3_64;
 
 use self::history::HistoryLoader;
@@ -186,7 +187,8 @@ impl ImportSummary {
             ),
         ];
         let lines = all.into_iter().filter(|(count, ..)| *count > 0);
-        let lines = lines.map(|(count, name, outcome)| format!("{} {outcome}", counted(count as u64, name)));
+        let lines =
+            lines.map(|(count, name, outcome)| format!("{} {outcome}", pluralize(count as u64, name)));
         let changed = "the file's checksum is wrong: corruption within keys and values would go unnoticed";
         lines.chain(self.has_wrong_checksum.then(|| changed.to_owned())).collect()
     }
@@ -195,8 +197,9 @@ impl ImportSummary {
 impl fmt::Display for ImportSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { revision, keys, leases, users, .. } = self;
-        let keys = counted(*keys, "key");
-        let [leases, users] = [(*leases, "lease"), (*users, "user")].map(|(n, name)| counted(n as u64, name));
+        let keys = pluralize(*keys, "key");
+        let [leases, users] =
+            [(*leases, "lease"), (*users, "user")].map(|(n, name)| pluralize(n as u64, name));
         write!(f, "revision {revision} with {keys}, {leases} and {users}")
     }
 }
@@ -436,12 +439,6 @@ fn is_valid_change(main: i64, event: &etcd::Event) -> bool {
 fn generate_peer_key() -> Result<String, EtcdImportError> {
     let number = || getrandom::u64().map_err(|error| EtcdImportError::Random(error.to_string()));
     Ok(format!("{PEER_KEY_PREFIX}{:016x}{:016x}", number()?, number()?))
-}
-
-/// Formats a count and its noun: "1 key", "2 keys".
-fn counted(count: u64, name: &str) -> String {
-    let plural = if count == 1 { "" } else { "s" };
-    format!("{count} {name}{plural}")
 }
 
 #[cfg(test)]

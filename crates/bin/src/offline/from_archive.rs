@@ -6,9 +6,9 @@ use std::path::Path;
 use kvorum::store::data_dir::create_dir;
 use kvorum::store::replay::{self, ReplayError, Replayed, Until, UntimedInterval};
 use kvorum_archive::{Archive, Key, Position, Target, Window};
-use kvorum_cli::time_spec::{format_elapsed, format_time};
 use kvorum_core::error::StorageError;
 use kvorum_mvcc::Store;
+use kvorum_units::{format_elapsed, format_time};
 use tokio::runtime::Runtime;
 
 use super::ENGINE_OPTIONS;

@@ -29,10 +29,11 @@ use kvorum::store::recovery::leases::retire_leases;
 use kvorum::store::recovery::salvage::{SalvageSource, StagedState, beyond_log};
 use kvorum::store::recovery::verify_state::verify_state_offline;
 use kvorum::{Entry, LogId};
-use kvorum_cli::{Format, OutputArgs, pluralize};
+use kvorum_cli::{Format, OutputArgs};
 use kvorum_config::locate_data_dir;
 use kvorum_core::NodeId;
 use kvorum_core::error::StorageError;
+use kvorum_units::pluralize;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 

@@ -11,11 +11,12 @@ use kvorum::store::recovery::force_new_cluster::{
 use kvorum::store::recovery::leases::retire_leases;
 use kvorum::store::replay::Replayed;
 use kvorum_backup_format::Header;
-use kvorum_cli::time_spec::format_time;
-use kvorum_cli::{Format, OutputArgs, pluralize};
+use kvorum_cli::{Format, OutputArgs};
 use kvorum_core::NodeId;
 use kvorum_core::command::Alarm;
 use kvorum_mvcc::ScanBudget;
+use kvorum_units::format_time;
+use kvorum_units::pluralize;
 use serde_json::{Value, json};
 
 use super::report::{Failure, Report};

@@ -13,8 +13,8 @@ use std::fmt::Write as _;
 
 use kvorum::store::replay::{self, Until};
 use kvorum_archive::{Archive, Position, Target};
-use kvorum_cli::pluralize;
-use kvorum_cli::time_spec::format_time;
+use kvorum_units::format_time;
+use kvorum_units::pluralize;
 
 use super::report::{Failure, source_error};
 use super::source::SourceArgs;

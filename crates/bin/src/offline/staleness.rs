@@ -7,8 +7,8 @@ use kvorum::backups::last_revision_time;
 use kvorum::store::data_dir::ClusterId;
 use kvorum::store::replay;
 use kvorum_archive::{Position, Target};
-use kvorum_cli::time_spec::format_time;
 use kvorum_config::ArchiveConfig;
+use kvorum_units::format_time;
 
 /// How long to wait for the archive, which may have been lost with the cluster.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
