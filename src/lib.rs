@@ -27,6 +27,7 @@ pub mod node {
 }
 pub mod openraft_network;
 mod raft_types;
+pub mod recovery;
 pub mod service;
 #[cfg(feature = "simulation")]
 pub mod simulation;

@@ -37,7 +37,7 @@ use crate::context::NodeContext;
 use crate::members::Members;
 use crate::store::Level;
 use crate::store::health::request_scrub;
-use crate::store::recovery::set_aside::remove_old_copy;
+use crate::store::repair::set_aside::remove_old_copy;
 use crate::tasks;
 use crate::watch::WatchHub;
 

@@ -27,7 +27,7 @@ use crate::openraft_network::transport::PeerError;
 use crate::openraft_network::wire::{HEADER_ADDR, HEADER_CLUSTER, HEADER_FROM};
 use crate::store::data_dir::DataDir;
 use crate::store::data_dir::membership_cache::CachedMembership;
-use crate::store::recovery::inspect::is_auth_disabled;
+use crate::store::repair::inspect::is_auth_disabled;
 
 /// Interval between rounds of checks.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

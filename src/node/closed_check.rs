@@ -9,7 +9,7 @@ use super::StartError;
 use crate::context::is_loopback;
 use crate::store::data_dir::membership_cache::CachedMembership;
 use crate::store::data_dir::{DataDir, Marker};
-use crate::store::recovery::inspect::{stored_auth_store, stored_membership};
+use crate::store::repair::inspect::{stored_auth_store, stored_membership};
 
 /// Marks a data directory whose node has no clients that rely on being served without credentials by default.
 const MARKER: &str = "closed-by-default";

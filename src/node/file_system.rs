@@ -10,7 +10,7 @@ use kvorum_core::error::StorageError;
 
 use super::StartError;
 use crate::store::data_dir::{DataDir, remove_dir};
-use crate::store::recovery::set_aside;
+use crate::store::repair::set_aside;
 
 /// The scratch directory, in the data directory.
 const PROBE_DIR: &str = "checkpoint-probe";

@@ -20,8 +20,8 @@ use crate::store::DiskSpace;
 use crate::store::data_dir::DataDir;
 use crate::store::health::repair_marker::RepairMarker;
 use crate::store::health::request_scrub;
-use crate::store::recovery::rebuild_state::{RecoveryBase, find_recovery_base};
-use crate::store::recovery::set_aside::{self, Scope};
+use crate::store::repair::rebuild_state::{RecoveryBase, find_recovery_base};
+use crate::store::repair::set_aside::{self, Scope};
 
 /// How long a node needs, on top of election timeouts, to notice that its leader has lost quorum.
 const QUORUM_LOSS_DETECTION: Duration = Duration::from_secs(3);

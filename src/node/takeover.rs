@@ -13,8 +13,7 @@ use super::{StartError, file_system};
 use crate::backups::etcd_import::takeover::{DatabaseReport, import, scan};
 use crate::members::bootstrap::takeover::is_known_source;
 use crate::store::DiskSpace;
-use crate::store::data_dir::{DataDir, EtcdFiles, move_restored_into};
-use crate::store::recovery::force_new_cluster::clear;
+use crate::store::data_dir::{DataDir, EtcdFiles, clear_dir, move_restored_into};
 
 /// How often the database of a running etcd is scanned before a failure counts.
 const LIVE_SCAN_ATTEMPTS: usize = 5;
@@ -78,7 +77,7 @@ pub fn prepare(config: &Config) -> Result<(), StartError> {
     }
 
     // An interrupted import leaves part of a state.
-    clear(&data.state())?;
+    clear_dir(&data.state())?;
     if !is_source {
         return Ok(());
     }

@@ -17,11 +17,11 @@ const META_VERSION: u8 = 1;
 
 /// A state's position in the Raft log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Applied {
+pub(crate) struct Applied {
     /// The last applied log entry.
-    pub(super) log_id: Option<LogId>,
+    pub(crate) log_id: Option<LogId>,
     /// The last applied membership.
-    pub(super) membership: StoredMembership,
+    pub(crate) membership: StoredMembership,
 }
 
 impl Applied {
@@ -29,7 +29,7 @@ impl Applied {
     ///
     /// # Errors
     /// [`StorageError::Corrupt`] if the stored values cannot be decoded.
-    pub(super) fn load(store: &Store) -> Result<Self, StorageError> {
+    pub(crate) fn load(store: &Store) -> Result<Self, StorageError> {
         let corrupt = |what| move |source| StorageError::Corrupt { what, source };
         let log_id =
             store.meta(APPLIED)?.map(decode_log_id).transpose().map_err(corrupt("the applied log id"))?;
@@ -39,7 +39,7 @@ impl Applied {
     }
 
     /// Writes the log id to `session`, and also the membership if `has_membership` is set.
-    pub(super) fn put(&self, session: &mut WriteSession<'_>, has_membership: bool) {
+    pub(crate) fn put(&self, session: &mut WriteSession<'_>, has_membership: bool) {
         if let Some(log_id) = &self.log_id {
             session.set_meta(APPLIED, versioned(META_VERSION, log_id));
         }
@@ -49,12 +49,12 @@ impl Applied {
     }
 
     /// Returns the index of the last applied log entry, or zero if there is none.
-    pub(super) fn index(&self) -> u64 {
+    pub(crate) fn index(&self) -> u64 {
         self.log_id.as_ref().map_or(0, |log_id| log_id.index)
     }
 
     /// Converts to Openraft's snapshot metadata.
-    pub(super) fn into_meta(self) -> SnapshotMeta {
+    pub(crate) fn into_meta(self) -> SnapshotMeta {
         SnapshotMeta { last_log_id: self.log_id, last_membership: self.membership }
     }
 }
@@ -63,7 +63,7 @@ impl Applied {
 ///
 /// # Errors
 /// [`StorageError::Corrupt`] if the stored value cannot be decoded.
-pub(super) fn log_id_at(dump: &Dump<'_>) -> Result<Option<LogId>, StorageError> {
+pub(crate) fn log_id_at(dump: &Dump<'_>) -> Result<Option<LogId>, StorageError> {
     let log_id = dump.meta(APPLIED)?.map(decode_log_id).transpose();
     log_id.map_err(|source| StorageError::Corrupt { what: "the applied log id", source })
 }

@@ -25,19 +25,19 @@ const MAX_BATCH_BYTES: usize = 8 << 20;
 const MAX_POINT_KEYS: usize = 1 << 16;
 
 /// A write batch under construction.
-pub(super) struct EntryBatch<'a> {
-    pub(super) session: WriteSession<'a>,
-    pub(super) auth: AuthBatch,
-    pub(super) applied: Applied,
+pub(crate) struct EntryBatch<'a> {
+    pub(crate) session: WriteSession<'a>,
+    pub(crate) auth: AuthBatch,
+    pub(crate) applied: Applied,
     /// Whether the batch changes the membership.
-    pub(super) has_membership: bool,
+    pub(crate) has_membership: bool,
 }
 
 /// Decodes an entry's commands, keeping the encoded form of each. Raft's own entries have none.
 ///
 /// # Errors
 /// See [`apply::decode`].
-pub(super) fn decode_commands(entry: &Entry) -> Result<Vec<Decoded>, StorageError> {
+pub(crate) fn decode_commands(entry: &Entry) -> Result<Vec<Decoded>, StorageError> {
     match &entry.payload {
         EntryPayload::Normal(proposal) => apply::decode(proposal),
         EntryPayload::Membership(_) | EntryPayload::Blank => Ok(Vec::new()),
@@ -45,7 +45,7 @@ pub(super) fn decode_commands(entry: &Entry) -> Result<Vec<Decoded>, StorageErro
 }
 
 /// Returns the single keys that the commands of `entries` may look up, in order.
-pub(super) fn point_keys(entries: &[Entry]) -> Vec<Bytes> {
+pub(crate) fn point_keys(entries: &[Entry]) -> Vec<Bytes> {
     let mut keys = Vec::new();
     let decoded = entries.iter().filter_map(|entry| decode_commands(entry).ok()).flatten();
     for Command { write, .. } in decoded.filter_map(|(_, command)| command.ok()) {
@@ -78,19 +78,19 @@ fn add_point_keys(txn: &Txn, found: &mut Vec<Bytes>) {
 }
 
 /// Returns whether `commands` are a compaction.
-pub(super) fn compacts(commands: &[Decoded]) -> bool {
+pub(crate) fn compacts(commands: &[Decoded]) -> bool {
     matches!(commands, [(_, Ok(Command { write: Write::Compact { .. }, .. }))])
 }
 
 impl<'a> EntryBatch<'a> {
     /// Starts an empty batch on `store`, which is at `applied`. Commands are authorized against `auth_store`.
-    pub(super) fn new(store: &'a Store, applied: Applied, auth_store: Arc<AuthStore>) -> Self {
+    pub(crate) fn new(store: &'a Store, applied: Applied, auth_store: Arc<AuthStore>) -> Self {
         let auth = AuthBatch { auth_store, tokens: Vec::new() };
         Self { session: store.begin(), auth, applied, has_membership: false }
     }
 
     /// Returns whether the batch must be committed before an entry with `commands` is applied.
-    pub(super) fn is_full_for(&self, commands: &[Decoded]) -> bool {
+    pub(crate) fn is_full_for(&self, commands: &[Decoded]) -> bool {
         // A historical read only sees committed revisions, and so does the view that watchers get before a compaction.
         let reads_history = |(_, command): &Decoded| command.as_ref().is_ok_and(apply::reads_history);
         (!self.session.is_untouched() && (commands.iter().any(reads_history) || compacts(commands)))
@@ -102,7 +102,7 @@ impl<'a> EntryBatch<'a> {
     ///
     /// # Errors
     /// [`StorageError`] if storage fails. The batch must then be discarded.
-    pub(super) fn apply(
+    pub(crate) fn apply(
         &mut self,
         entry: &Entry,
         commands: &[Decoded],

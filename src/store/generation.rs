@@ -20,14 +20,14 @@ use kvorum_mvcc::engine::EngineOptions;
 use parking_lot::Mutex;
 
 use super::data_dir::{sync_dir, write_atomically};
-use super::snapshot::{SnapshotDir, link_files, remove_dir};
+use super::snapshot::{SnapshotDir, link_files, remove_dir, sync_files};
 
 /// The number of the first generation.
 pub(super) const FIRST: u64 = 1;
 
 /// One generation of the state: an open store and its directory, which is deleted on drop if retired.
 #[derive(Debug)]
-pub(super) struct Generation {
+pub(crate) struct Generation {
     /// Taken by `drop`, which must close RocksDB before it removes files.
     store: Option<Store>,
     number: u64,
@@ -81,7 +81,7 @@ impl Generation {
         self.retired.store(true, Ordering::Release);
     }
 
-    pub(super) fn mvcc(&self) -> &Store {
+    pub(crate) fn mvcc(&self) -> &Store {
         self.store.as_ref().expect("an open generation has its store until drop")
     }
 }
@@ -157,13 +157,27 @@ fn name_of(number: u64) -> String {
 }
 
 /// Returns the directory of the generation `number` under `state`.
-pub(super) fn dir(state: &Path, number: u64) -> PathBuf {
+pub(crate) fn dir(state: &Path, number: u64) -> PathBuf {
     state.join(name_of(number))
+}
+
+/// Returns the directory in which to create the initial store of the state directory `state`.
+pub fn initial_store_dir(state: &Path) -> PathBuf {
+    dir(state, FIRST)
+}
+
+/// Finalizes the state directory `state`, whose store has been created and closed. Durable on return.
+///
+/// # Errors
+/// [`StorageError`] on I/O errors.
+pub fn complete_state(state: &Path) -> Result<(), StorageError> {
+    sync_files(&initial_store_dir(state))?;
+    set_current(state, FIRST)
 }
 
 /// Opens the current generation, creating the first one on first start, and removes the leftovers of an
 /// interrupted snapshot installation.
-pub(super) fn open_current(state: &Path, options: &EngineOptions) -> Result<Generation, StorageError> {
+pub(crate) fn open_current(state: &Path, options: &EngineOptions) -> Result<Generation, StorageError> {
     let others = names(state)?;
     let Some(number) = current(state)? else {
         // This is the first start, possibly after an interrupted one. Any other generation means that
@@ -213,7 +227,7 @@ pub(super) fn open_placeholder(state: &Path, options: &EngineOptions) -> Result<
 }
 
 /// Returns the generation named in `CURRENT`, or `None` if the file does not exist.
-pub(super) fn current(state: &Path) -> Result<Option<u64>, StorageError> {
+pub(crate) fn current(state: &Path) -> Result<Option<u64>, StorageError> {
     let path = state.join("CURRENT");
     let text = match fs::read(&path) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
@@ -228,7 +242,7 @@ pub(super) fn current(state: &Path) -> Result<Option<u64>, StorageError> {
 }
 
 /// Atomically makes the generation `number` the one that the next start opens.
-pub(super) fn set_current(state: &Path, number: u64) -> Result<(), StorageError> {
+pub(crate) fn set_current(state: &Path, number: u64) -> Result<(), StorageError> {
     write_atomically(state, "CURRENT", name_of(number).as_bytes())
 }
 
@@ -247,7 +261,7 @@ fn names(state: &Path) -> Result<Vec<String>, StorageError> {
 
 /// Returns a number above `current` that no directory uses. After a switch with an unknown outcome, `CURRENT`
 /// on disk may already name the next one.
-pub(super) fn unused(state: &Path, current: u64) -> u64 {
+pub(crate) fn unused(state: &Path, current: u64) -> u64 {
     let mut number = current + 1;
     while state.join(name_of(number)).exists() {
         number += 1;

@@ -41,7 +41,7 @@ pub struct LeaseTime {
 
 impl LeaseTime {
     /// Reads the lease time of `store`.
-    pub(super) fn load(store: &Store) -> Result<Self, StorageError> {
+    pub(crate) fn load(store: &Store) -> Result<Self, StorageError> {
         Ok(Self { clock: store.lease_clock()?, extra_grace: store.extra_grace()? })
     }
 
@@ -61,7 +61,7 @@ impl LeaseTime {
 
 /// Returns the lease clock time at which a lease expires if it is granted or renewed at the renewal clock `clock` for
 /// `ttl` seconds. Part of the log's semantics.
-pub(super) fn expiry(clock: u64, ttl: i64) -> u64 {
+pub(crate) fn expiry(clock: u64, ttl: i64) -> u64 {
     let ttl_ms = ttl.unsigned_abs().saturating_mul(1_000);
     clock.saturating_add(ttl_ms).saturating_add(GRACE_PERIOD_MS)
 }

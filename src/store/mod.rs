@@ -4,25 +4,25 @@
 //! applies them to the MVCC store and relies on the log for durability. It flushes during apply only when users or
 //! roles change while authentication is enabled, and later writes wait for that.
 
+pub(crate) mod applied_state;
 pub mod apply;
 pub mod auth_tokens;
 pub mod data_dir;
 pub mod disk_space;
+pub(crate) mod entry_batch;
 pub mod event_cache;
+pub mod generation;
 pub mod health;
 pub mod lease_table;
 pub mod lineage;
 pub mod log;
 pub mod partial_snapshot;
 pub(crate) mod recent_bytes;
-pub mod recovery;
+pub mod repair;
 pub mod replay;
 pub mod snapshot;
 pub mod state_machine;
 
-mod applied_state;
-mod entry_batch;
-mod generation;
 mod slow_warning;
 
 #[cfg(test)]

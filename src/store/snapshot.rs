@@ -313,7 +313,7 @@ fn names(snapshots: &Path) -> Result<Vec<String>, StorageError> {
 ///
 /// # Errors
 /// [`StorageError`] if the directory cannot be read.
-pub(super) fn finished_in(snapshots: &Path) -> Result<Vec<SnapshotDir>, StorageError> {
+pub(crate) fn finished_in(snapshots: &Path) -> Result<Vec<SnapshotDir>, StorageError> {
     let names = if snapshots.exists() { finished(snapshots)? } else { Vec::new() };
     Ok(names.iter().rev().map(|name| SnapshotDir::kept(snapshots.join(name))).collect())
 }
@@ -359,7 +359,7 @@ pub(super) fn recover(snapshots: &Path) -> Result<Option<(SnapshotMeta, Snapshot
 ///
 /// # Errors
 /// [`StorageError`] on I/O errors.
-pub(super) fn link_files(source: &SnapshotDir, target: &Path) -> Result<(), StorageError> {
+pub(crate) fn link_files(source: &SnapshotDir, target: &Path) -> Result<(), StorageError> {
     remove_dir(target)?;
     fs::create_dir_all(target)
         .map_err(|error| StorageError::file("creating the directory", target, &error))?;
@@ -380,7 +380,7 @@ pub(super) fn is_table(name: &OsStr) -> bool {
 }
 
 /// Fsyncs all files in `dir`, and `dir` itself.
-pub(super) fn sync_files(dir: &Path) -> Result<(), StorageError> {
+pub(crate) fn sync_files(dir: &Path) -> Result<(), StorageError> {
     let failed = |error: std::io::Error| StorageError::file("syncing the directory", dir, &error);
     for entry in fs::read_dir(dir).map_err(failed)? {
         File::open(entry.map_err(failed)?.path()).and_then(|file| file.sync_all()).map_err(failed)?;

@@ -18,10 +18,10 @@ use twox_hash::XxHash3_64;
 
 use super::{ChecksumPolicy, ENGINE_OPTIONS, build};
 use crate::backups::etcd_auth;
-use crate::store::data_dir::{DataDir, create_dir, force_new_cluster_at_start, sync_dir};
+use crate::recovery::leases::retire_leases;
+use crate::store::data_dir::{DataDir, clear_dir, create_dir, force_new_cluster_at_start, sync_dir};
+use crate::store::generation::{complete_state, initial_store_dir};
 use crate::store::lineage::set_former_archive;
-use crate::store::recovery::force_new_cluster::{clear, complete_state, initial_store_dir};
-use crate::store::recovery::leases::retire_leases;
 
 /// The versions of etcd whose files are understood.
 const VERSIONS: [&str; 4] = ["3.4.", "3.5.", "3.6.", "3.7."];
@@ -144,7 +144,7 @@ pub(crate) fn import(data: &DataDir, database: &Path, is_restored: bool, memory:
     let options = EngineOptions::new(buffer_bytes, buffer_bytes);
     if let Err(error) = build_state(data, database, is_restored, &options) {
         // etcd may need the space.
-        let _ = clear(&data.state());
+        let _ = clear_dir(&data.state());
         return Err(error.to_string());
     }
     force_new_cluster_at_start(data.root(), data.node_id()).map_err(|error| error.to_string())

@@ -12,8 +12,8 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::*;
+use crate::recovery::leases::{bump_revision, leased_keys};
 use crate::store::apply::load_auth_store;
-use crate::store::recovery::force_new_cluster::{bump_revision, leased_keys};
 
 /// The leases in every snapshot. Keys may reference others, which count as expired.
 const LEASES: [i64; 2] = [1, 2];

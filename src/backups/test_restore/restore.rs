@@ -27,8 +27,8 @@ use crate::backups::revision_times::unix_ms;
 use crate::deadline::millis;
 use crate::store::apply::{load_auth_store, with_auth_hash};
 use crate::store::data_dir::{create_dir, remove_test_restore, test_restore_dir};
-use crate::store::recovery::force_new_cluster::{count_keys, initial_store_dir};
-use crate::store::recovery::verify_state::verify_state;
+use crate::store::generation::initial_store_dir;
+use crate::store::repair::verify_state::{count_keys, verify_state};
 use crate::store::replay::{ReplayError, Replayed, Until, replay};
 use crate::store::{DiskSpace, Level};
 

@@ -279,7 +279,7 @@ fn decode_intents(stored: Option<Bytes>) -> Result<BTreeSet<NodeId>, StorageErro
 }
 
 /// Deletes all three entries, so that another cluster can use the state.
-pub(in crate::store) fn clear_member_attributes(session: &mut WriteSession<'_>) {
+pub(crate) fn clear_member_attributes(session: &mut WriteSession<'_>) {
     session.idempotency_delete(Bytes::from_static(ATTRIBUTES_KEY));
     session.idempotency_delete(Bytes::from_static(ADDRESS_UPDATE_KEY));
     session.idempotency_delete(Bytes::from_static(INTENTS_KEY));

@@ -32,10 +32,11 @@ pub(super) use self::idempotency::{has_cached_outcome, idempotency_clock};
 pub use self::leases::{KEYS_PER_REVOKE_STEP, MAX_LEASES_EXPIRED, granted};
 use self::leases::{extend, grant, renew, revoke, tick};
 pub use self::logins::{TokenChange, load_tokens};
+pub(super) use self::members::change_membership;
+pub(crate) use self::members::clear_member_attributes;
 pub use self::members::{
     AttributesByMember, published, stored_address_update, stored_attributes, stored_intents,
 };
-pub(super) use self::members::{change_membership, clear_member_attributes};
 use crate::Membership;
 use crate::store::lease_table::LeaseTime;
 

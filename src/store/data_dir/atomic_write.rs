@@ -1,7 +1,7 @@
 //! Crash-safe creation of files and directories: each appears atomically, and its directory entry is fsynced.
 
 use std::fs::{self, File};
-use std::io::{ErrorKind, Write as _};
+use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
@@ -95,6 +95,30 @@ pub fn remove_dir(path: &Path) -> Result<(), StorageError> {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) => Err(StorageError::file("removing the directory", path, &error)),
     }
+}
+
+/// Deletes the contents of a directory, but not the directory itself, which may be a mount point.
+///
+/// # Errors
+/// [`StorageError`] on I/O errors.
+pub fn clear_dir(dir: &Path) -> Result<(), StorageError> {
+    let failed = |error: io::Error| StorageError::file("reading the directory", dir, &error);
+    let entries = match fs::read_dir(dir) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(failed(error)),
+    };
+    for entry in entries {
+        let entry = entry.map_err(failed)?;
+        if entry.file_name() == "lost+found" {
+            continue;
+        }
+        let path = entry.path();
+        let is_dir = entry.file_type().map_err(failed)?.is_dir();
+        let removed = if is_dir { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
+        removed.map_err(|error| StorageError::file("removing", &path, &error))?;
+    }
+    sync_dir(dir)
 }
 
 /// Creates a file on the disk of `dir` that is deleted when it is closed. A crash before the unlink leaves an empty file,

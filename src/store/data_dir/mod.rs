@@ -61,7 +61,7 @@ use kvorum_core::error::StorageError;
 use parking_lot::Mutex;
 
 pub use self::atomic_write::{
-    create_dir, missing_dirs, remove_dir, sync_dir, unlinked_file, write_atomically,
+    clear_dir, create_dir, missing_dirs, remove_dir, sync_dir, unlinked_file, write_atomically,
 };
 use self::atomic_write::{create_root, create_subdirs, ensure_writable};
 pub use self::cluster_state::claim_restored;

@@ -48,7 +48,7 @@ const MIB: usize = 1024 * 1024;
 
 /// The log's state when it is opened.
 #[derive(Debug, Default, Clone, Copy)]
-pub(in crate::store) struct Extent {
+pub(crate) struct Extent {
     pub(in crate::store) vote: Option<Vote>,
     pub(in crate::store) committed: Option<LogId>,
     pub(in crate::store) purged: Option<LogId>,
@@ -67,7 +67,7 @@ pub(in crate::store) struct LogBatch {
 }
 
 /// The open database.
-pub(in crate::store) struct LogDb {
+pub(crate) struct LogDb {
     db: DB,
     /// The sync watermark; `None` in read-only mode.
     #[cfg(not(feature = "simulation"))]
@@ -153,7 +153,7 @@ fn without_wal<T>(
 /// # Errors
 /// [`StorageError`] on I/O errors.
 #[cfg(not(feature = "simulation"))]
-pub(in crate::store) fn visit_readable_entries(
+pub(crate) fn visit_readable_entries(
     dir: &Path,
     begin: u64,
     visit: &mut dyn FnMut(Option<Entry>),
@@ -281,7 +281,7 @@ impl LogDb {
     ///
     /// # Errors
     /// See [`Self::open`].
-    pub(in crate::store) fn open_read_only(dir: &Path) -> Result<Self, StorageError> {
+    pub(crate) fn open_read_only(dir: &Path) -> Result<Self, StorageError> {
         #[cfg(not(feature = "simulation"))]
         verify(dir)?;
         Self::open_with(dir, MIB, |options, dir, families| {

@@ -13,7 +13,7 @@
 
 pub(super) mod cache;
 pub mod codec;
-pub(super) mod db;
+pub(crate) mod db;
 pub mod metrics;
 mod shared;
 pub(super) mod size_index;

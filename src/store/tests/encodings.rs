@@ -9,13 +9,13 @@ use kvorum_test_support::assert_encoding;
 
 use super::*;
 use crate::Vote;
+use crate::recovery::leases::retire_leases;
 use crate::store::data_dir::membership_cache::{CachedMembership, save_peer_urls};
 use crate::store::data_dir::{ClusterId, FORMAT, Fence, LogPosition, force_new_cluster_at_start};
 use crate::store::health::repair_marker::{RepairMarker, Stage};
 use crate::store::lineage::{ReplacedCluster, set_former_archive};
 use crate::store::log::codec::{encode_meta, put_stored_entry};
 use crate::store::log::sync_watermark::{SyncWatermark, write_first_wal};
-use crate::store::recovery::leases::retire_leases;
 
 /// The term of all sample entries.
 const TERM: u64 = 1;

@@ -9,8 +9,8 @@ use openraft::type_config::TypeConfigExt as _;
 
 use super::*;
 use crate::TypeConfig;
-use crate::store::recovery::inspect::{DataDirReport, Readability, finish_log};
-use crate::store::recovery::salvage::{SalvageSource, StagedState, beyond_log};
+use crate::recovery::salvage::{SalvageSource, StagedState, beyond_log};
+use crate::store::repair::inspect::{DataDirReport, Readability, finish_log};
 use crate::store::{FatalHook, LogOptions, RocksLogStore, generation};
 
 /// Returns the directory of a stopped node that has applied the synthetic log up to `last`.

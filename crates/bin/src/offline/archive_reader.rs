@@ -5,7 +5,7 @@
 //! and hands it over open.
 
 use bytes::Bytes;
-use kvorum::store::recovery::force_new_cluster::initial_store_dir;
+use kvorum::store::generation::initial_store_dir;
 use kvorum::store::replay::Times;
 use kvorum_cli::history::{ArchiveArgs, Author, History, HistorySource, Item, KeyVersion, StoredState};
 use kvorum_cli::time_spec::PointInTime;

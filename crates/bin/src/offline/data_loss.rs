@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use kvorum::LogId;
 use kvorum::store::data_dir::DataDir;
 use kvorum::store::health::repair_marker::{RepairMarker, Stage};
-use kvorum::store::recovery::inspect::DataDirReport;
+use kvorum::store::repair::inspect::DataDirReport;
 use kvorum_core::NodeId;
 use kvorum_core::error::StorageError;
 

@@ -1,7 +1,7 @@
 //! Offline disaster recovery on data directories: `kvorum restore` and `kvorum recover`.
 //!
 //! Both produce a directory with a state and no usable log. At its next start, the node bootstraps a new
-//! single-member cluster from it (`store/recovery/force_new_cluster.rs`), and other members are then added as
+//! single-member cluster from it (`recovery/new_cluster.rs`), and other members are then added as
 //! usual. So neither command needs to know addresses, and members are never created by copying a directory.
 //!
 //! - `restore.rs` builds the state from a source (`source.rs`): a backup, which is a copy of a node's state

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use clap::{Args as _, FromArgMatches as _};
 use kvorum::node::running_quorum::{RunningQuorum, running_quorum};
 use kvorum::store::data_dir::DataDir;
-use kvorum::store::recovery::inspect::DataDirReport;
+use kvorum::store::repair::inspect::DataDirReport;
 use kvorum_config::{Config, ServeArgs};
 
 use super::report::Failure;

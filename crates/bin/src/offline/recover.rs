@@ -8,7 +8,7 @@
 //! determined; `data_loss.rs` decides whether there can be any.
 //!
 //! The report is based on reading the log and state of every directory in full. If the chosen node's state is
-//! unreadable, it is rebuilt (`store/recovery/salvage.rs`) and extended with entries that only corrupt logs still
+//! unreadable, it is rebuilt (`recovery/salvage.rs`) and extended with entries that only corrupt logs still
 //! have, before its directory is modified.
 
 use std::collections::BTreeSet;
@@ -16,6 +16,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use kvorum::recovery::leases::bump_revision;
+use kvorum::recovery::leases::retire_leases;
+use kvorum::recovery::new_cluster::remove_log;
+use kvorum::recovery::salvage::{SalvageSource, StagedState, beyond_log};
 use kvorum::store::apply::load_auth_store;
 use kvorum::store::data_dir::{
     ClusterState, DataDir, DataDirError, LogPosition, claim_restored, force_new_cluster_at_start, sync_dir,
@@ -23,11 +27,8 @@ use kvorum::store::data_dir::{
 };
 use kvorum::store::health::repair_marker::{RepairMarker, Stage};
 use kvorum::store::lineage::{ReplacedCluster, set_former_archive};
-use kvorum::store::recovery::force_new_cluster::{bump_revision, remove_log};
-use kvorum::store::recovery::inspect::{DataDirReport, Readability, committed_revision, finish_log};
-use kvorum::store::recovery::leases::retire_leases;
-use kvorum::store::recovery::salvage::{SalvageSource, StagedState, beyond_log};
-use kvorum::store::recovery::verify_state::verify_state_offline;
+use kvorum::store::repair::inspect::{DataDirReport, Readability, committed_revision, finish_log};
+use kvorum::store::repair::verify_state::verify_state_offline;
 use kvorum::{Entry, LogId};
 use kvorum_cli::{Format, OutputArgs};
 use kvorum_config::locate_data_dir;

@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use clap::builder::RangedU64ValueParser;
+use kvorum::recovery::leases::retire_leases;
+use kvorum::recovery::leases::{LeasedKeys, bump_revision, leased_keys};
 use kvorum::store::apply::load_auth_store;
+use kvorum::store::generation::{complete_state, initial_store_dir};
 use kvorum::store::lineage::set_former_archive;
-use kvorum::store::recovery::force_new_cluster::{
-    LeasedKeys, bump_revision, complete_state, count_keys, initial_store_dir, leased_keys,
-};
-use kvorum::store::recovery::leases::retire_leases;
+use kvorum::store::repair::verify_state::count_keys;
 use kvorum::store::replay::Replayed;
 use kvorum_backup_format::Header;
 use kvorum_cli::{Format, OutputArgs};

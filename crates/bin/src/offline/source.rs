@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::builder::RangedI64ValueParser;
 use kvorum::backups::etcd_import::{self, ChecksumPolicy, ImportSummary};
 use kvorum::store::data_dir::create_dir;
-use kvorum::store::recovery::verify_state::verify_state_offline;
+use kvorum::store::repair::verify_state::verify_state_offline;
 use kvorum::store::replay::{Replayed, Times};
 use kvorum_archive::{Mark, Target};
 use kvorum_backup_format::Header;

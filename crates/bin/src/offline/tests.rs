@@ -10,11 +10,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Command as Line;
+use kvorum::recovery::new_cluster::adopt_state;
 use kvorum::service::Consistency;
 use kvorum::store::data_dir::{ClusterId, DataDir, EtcdFiles, LogPosition, force_new_cluster_at_start};
+use kvorum::store::generation::initial_store_dir;
 use kvorum::store::lineage::former_archive;
 use kvorum::store::log::codec::{LeaderId, Payload};
-use kvorum::store::recovery::force_new_cluster::{adopt_state, initial_store_dir};
 use kvorum::store::{FatalHook, LogOptions, RocksLogStore};
 use kvorum::{Entry, LogId, Member, Membership};
 use kvorum_backup_format::Header;

@@ -21,17 +21,17 @@ use kvorum_core::auth::AuthStore;
 use kvorum_core::error::StorageError;
 use kvorum_mvcc::{EngineOptions, ReadError, Store, merge};
 
-use super::inspect::{DataDirReport, Readability, first_index, read_log, read_state, visit};
 use super::merge_logs::EntryPool;
-use super::verify_state::verify_state_offline;
 use crate::Entry;
 use crate::store::applied_state::Applied;
 use crate::store::apply::load_auth_store;
-use crate::store::data_dir::{DataDir, sync_dir};
+use crate::store::data_dir::{DataDir, remove_dir, sync_dir};
 use crate::store::entry_batch::{EntryBatch, decode_commands};
 use crate::store::generation;
 use crate::store::log::db::LogDb;
-use crate::store::snapshot::{self, SnapshotDir, link_files, remove_dir, sync_files};
+use crate::store::repair::inspect::{DataDirReport, Readability, first_index, read_log, read_state, visit};
+use crate::store::repair::verify_state::verify_state_offline;
+use crate::store::snapshot::{self, SnapshotDir, link_files, sync_files};
 
 /// Maximum number of entries per write batch.
 const ENTRIES_PER_BATCH: usize = 1_024;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use kvorum_mvcc::{ReadError, ScanBudget, SortSpace, Store};
+use kvorum_mvcc::{RangeQuery, ReadError, ScanBudget, SortSpace, Store};
 
 use crate::store::DiskSpace;
 use crate::store::data_dir::unlinked_file;
@@ -32,4 +32,13 @@ pub fn verify_state_offline(store: &Store, dir: &Path) -> Result<u64, ReadError>
     let disk = DiskSpace::open(dir, None)?;
     disk.fit_reserve(store.disk_bytes());
     verify_state(store, dir, &disk, &ScanBudget::unlimited())
+}
+
+/// Counts the keys of a restored state, within the limits of `budget`.
+///
+/// # Errors
+/// [`ReadError`] if the scan fails or is stopped.
+pub fn count_keys(store: &Store, budget: &ScanBudget<'_>) -> Result<u64, ReadError> {
+    let all = RangeQuery { limit: 0, max_bytes: 0, keys_only: true, count_only: true, ..RangeQuery::ALL };
+    Ok(store.range(&all, budget)?.count.unwrap_or_default())
 }

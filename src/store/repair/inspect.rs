@@ -80,7 +80,7 @@ pub struct DataDirReport {
     /// The state's revision, before the rest of the log is applied.
     pub revision: i64,
     /// The state's directory and its next log index, if its applied position is readable.
-    pub(in crate::store) location: Option<(PathBuf, u64)>,
+    pub(crate) location: Option<(PathBuf, u64)>,
     /// The copy of a corrupt state with single-bit errors corrected, if `location` refers to it.
     pub repaired: Option<SnapshotDir>,
     /// The memberships that may be in effect: the state's, and later ones in the log.
@@ -311,7 +311,7 @@ impl DataDirReport {
 ///
 /// # Errors
 /// [`StorageError`] if any part is corrupt or unreadable.
-pub(in crate::store) fn read_state(dir: &Path) -> Result<u64, StorageError> {
+pub(crate) fn read_state(dir: &Path) -> Result<u64, StorageError> {
     let covered = SnapshotDir::kept(dir.to_owned()).read_all()?;
     Ok(covered.last_log_id.map_or(0, |last| last.index + 1))
 }
@@ -345,7 +345,7 @@ pub fn stored_membership(data: &DataDir) -> Result<CachedMembership, StorageErro
 ///
 /// # Errors
 /// [`StorageError`] if any part is corrupt or unreadable.
-pub(in crate::store) fn read_log(data: &DataDir) -> Result<Extent, StorageError> {
+pub(crate) fn read_log(data: &DataDir) -> Result<Extent, StorageError> {
     let log = LogDb::open_read_only(&data.log())?;
     let found = log.load()?;
     visit(&log, first_index(&found), end_index(&found), |_| Ok(()))?;
@@ -353,7 +353,7 @@ pub(in crate::store) fn read_log(data: &DataDir) -> Result<Extent, StorageError>
 }
 
 /// Returns the log's first index.
-pub(in crate::store) fn first_index(log: &Extent) -> u64 {
+pub(crate) fn first_index(log: &Extent) -> u64 {
     log.purged.map_or(0, |purged| purged.index + 1)
 }
 
@@ -363,7 +363,7 @@ fn end_index(log: &Extent) -> u64 {
 }
 
 /// Visits the entries of `log` in `next..end`.
-pub(in crate::store) fn visit(
+pub(crate) fn visit(
     log: &LogDb,
     mut next: u64,
     end: u64,

@@ -21,7 +21,7 @@ use crate::{Entry, LogId};
 
 /// The pooled entries of several logs, from a given index on.
 #[derive(Debug, Default)]
-pub(in crate::store) struct EntryPool {
+pub(super) struct EntryPool {
     /// The first index of interest.
     begin: u64,
     /// Id of the run being read. A run is an intact stretch of one log, between two corrupt regions.
@@ -35,7 +35,7 @@ impl EntryPool {
     ///
     /// # Errors
     /// [`StorageError`] on I/O errors.
-    pub(in crate::store) fn read(logs: &[&Path], begin: u64) -> Result<Self, StorageError> {
+    pub(super) fn read(logs: &[&Path], begin: u64) -> Result<Self, StorageError> {
         let mut pool = Self { begin, ..Self::default() };
         for dir in logs {
             visit_readable_entries(dir, begin, &mut |entry| pool.add(entry))?;
@@ -61,7 +61,7 @@ impl EntryPool {
     }
 
     /// Returns the most advanced log without gaps, or nothing unless it extends beyond `end`.
-    pub(in crate::store) fn into_log(self, end: Option<LogId>) -> Vec<Entry> {
+    pub(super) fn into_log(self, end: Option<LogId>) -> Vec<Entry> {
         let mut ends: BTreeSet<_> = self.entries.values().flatten().map(|(entry, _)| entry.log_id).collect();
         while let Some(last) = ends.pop_last().filter(|last| Some(*last) > end) {
             let found = self.entries.get(&last.index).into_iter().flatten().find(|(it, _)| it.log_id == last);
