@@ -106,7 +106,7 @@ const CRATES: [(&str, &[&str]); 10] = [
     ("tonic", &["src/etcd_api/", "crates/core/src/grpc_status/"]),
     (
         "kvorum_archive",
-        &["crates/config/src/archive.rs", "src/backups/", "src/store/replay/", "crates/bin/src/offline/"],
+        &["crates/config/src/archive.rs", "src/backups/", "src/store/replay/", "src/recovery/"],
     ),
     ("kvorum_etcd_proto", &["src/etcd_api/"]),
     (
@@ -559,7 +559,15 @@ fn error_codes(code: &str) -> Vec<&str> {
             || before.trim_start().starts_with("Exit::") && before.matches(',').count() == 1;
         rest.split('"').next().filter(|_| is_next)
     };
-    let markers = ["code =", "code:", "Failure::failed(", "Failure::new(", "CODE: &str =", "_ERROR: &str ="];
+    let markers = [
+        "code =",
+        "code:",
+        "Failure::failed(",
+        "Failure::new(",
+        "RecoveryError::new(",
+        "CODE: &str =",
+        "_ERROR: &str =",
+    ];
     let mut codes: Vec<_> = markers.into_iter().flat_map(after).filter_map(first_literal).collect();
     let bodies = after("fn code(").filter_map(|rest| rest.split("\n    }").next());
     codes.extend(bodies.flat_map(|body| body.split('"').skip(1).step_by(2)));
@@ -640,7 +648,10 @@ fn advice_works_without_the_http_api() {
     let (mut problems, mut unused) = (Vec::new(), BTreeSet::from(HTTP_ONLY_ADVICE));
     let node_dirs = ["src", "crates/config", "crates/core", "crates/mvcc", "crates/tls"];
     for source in node_dirs.into_iter().flat_map(sources) {
-        if source.is_test() || source.path.starts_with("src/network/") {
+        // A restore is a command of its own, and no node gives its advice.
+        let is_exempt =
+            ["src/network/", "src/recovery/restore/"].iter().any(|dir| source.path.starts_with(dir));
+        if source.is_test() || is_exempt {
             continue;
         }
         for line in source.code().replace("\\\n", "").lines() {

@@ -17,7 +17,6 @@ mod file_system;
 mod listeners;
 mod repair;
 pub mod replica;
-pub mod running_quorum;
 pub mod sd_notify;
 mod sd_status;
 mod servers;
@@ -55,7 +54,7 @@ use crate::etcd_api::services::{self, Context};
 use crate::etcd_api::{EtcdApi, EtcdOptions, ServerOptions};
 use crate::integrity::Integrity;
 use crate::network::HttpOptions;
-use crate::openraft_network::Inbound;
+use crate::openraft_network::{Inbound, PeerHttpClient};
 use crate::service::Service;
 use crate::store::FatalHook;
 use crate::store::data_dir::{DataDir, LockedDir, claim_restored};
@@ -216,6 +215,17 @@ fn log_running(config: &Config, service: &Service, servers: &Servers) {
         http_workers = config.serving.http_workers,
         "the node is running"
     );
+}
+
+/// Returns a client with the credentials of the node in `config`, for a command that acts on its behalf.
+///
+/// # Errors
+/// [`StartError::Config`] if the certificates or the secret cannot be loaded.
+///
+/// # Panics
+/// Outside a Tokio runtime.
+pub fn peer_client(config: &Config) -> Result<PeerHttpClient, StartError> {
+    Ok(NodeTls::load(config, &config.data_dir)?.peer_client(config))
 }
 
 /// Locks the data directory, after importing etcd's data into it if that is due.

@@ -368,3 +368,15 @@ fn word<'a>(text: &'a str, placeholder: &'a str) -> &'a str {
     let is_plain = !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "_-.:".contains(c));
     if is_plain { text } else { placeholder }
 }
+
+/// Returns a warning if `revision` is too long for some clients: APISIX's JSON encoder, lua-cjson, rounds numbers to
+/// 14 digits, and a node rejects a rounded revision.
+pub fn long_revision_warning(revision: i64) -> Option<String> {
+    (revision >= 10_i64.pow(14)).then(|| {
+        format!(
+            "revision {revision} has more than 14 digits, so watches and conditional writes fail for clients that \
+             round such numbers, as APISIX does; for them, copy the keys to a new cluster with `kvorum export` and \
+             `kvorum import`"
+        )
+    })
+}

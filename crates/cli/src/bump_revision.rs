@@ -28,21 +28,9 @@ pub struct BumpArgs {
     pub(crate) client: ClientArgs,
 }
 
-/// Returns a warning if `revision` is too long for some clients: APISIX's JSON encoder, lua-cjson, rounds numbers to
-/// 14 digits, and a node rejects a rounded revision.
-pub fn long_revision_warning(revision: i64) -> Option<String> {
-    (revision >= 10_i64.pow(14)).then(|| {
-        format!(
-            "revision {revision} has more than 14 digits, so watches and conditional writes fail for clients that \
-             round such numbers, as APISIX does; for them, copy the keys to a new cluster with `kvorum export` and \
-             `kvorum import`"
-        )
-    })
-}
-
 pub(crate) async fn bump_revision(args: BumpArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let revision = args.client.client()?.bump_revision(args.revision).await?;
-    if let Some(warning) = long_revision_warning(revision) {
+    if let Some(warning) = kvorum_api::long_revision_warning(revision) {
         io.notice(&format!("warning: {warning}"));
     }
     let text = format!("the revision is now {revision}");

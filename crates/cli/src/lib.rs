@@ -56,7 +56,6 @@ pub use args::{ClusterAccess, ConnectionArgs, Format, OutputArgs};
 use auth::AuthAction;
 use backup::BackupAction;
 use bump_revision::BumpArgs;
-pub use bump_revision::long_revision_warning;
 use cert::CertArgs;
 use cluster::{InitArgs, LeaderAction, MemberAction, SnapshotArgs, UpgradeAction};
 use compact::CompactArgs;

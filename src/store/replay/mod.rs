@@ -33,9 +33,10 @@ use super::snapshot::remove_dir;
 use crate::tasks;
 
 /// The recovery target.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Until {
     /// The end of the archive.
+    #[default]
     Newest,
     /// This revision.
     Revision(i64),

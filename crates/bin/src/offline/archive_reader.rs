@@ -5,79 +5,51 @@
 //! and hands it over open.
 
 use bytes::Bytes;
-use kvorum::store::generation::initial_store_dir;
-use kvorum::store::replay::Times;
+use kvorum::recovery::RecoveryError;
+use kvorum::recovery::restore::{PastState, SourceSpec};
+use kvorum::store::replay::Until;
 use kvorum_cli::history::{ArchiveArgs, Author, History, HistorySource, Item, KeyVersion, StoredState};
 use kvorum_cli::time_spec::PointInTime;
 use kvorum_core::keyspace::KeyRange;
-use kvorum_mvcc::{KeyValue, RangeQuery, ReadError, Record, ScanBudget, Store, Versions, VersionsQuery};
+use kvorum_mvcc::{KeyValue, RangeQuery, ReadError, Record, ScanBudget, Versions, VersionsQuery};
 
-use super::report::Failure;
-use super::source::{Origin, RestoredState, SourceArgs};
-use super::staging_dir::StagingDir;
+use super::progress::with_progress;
 
 /// Maximum bytes of keys and values per page.
 const PAGE_BYTES: usize = 4 << 20;
 /// Maximum bytes per page of a key's versions.
 const HISTORY_BYTES: usize = 64 << 20;
 
-/// Restores the state that `source` names for reading. Its directory is removed on drop.
-pub(super) fn open(source: &SourceArgs) -> Result<StoredState, Failure> {
-    ArchiveReader::open(source).map(StoredState::new)
+/// Restores the state that `spec` names for reading. Its directory is removed on drop.
+pub(super) fn open(spec: &SourceSpec) -> Result<StoredState, RecoveryError> {
+    ArchiveReader::open(spec).map(StoredState::new)
 }
 
 /// Returns the source that a client command names, at `point` or else at its latest state.
-pub(super) fn source_args(archive: &ArchiveArgs, point: Option<PointInTime>) -> SourceArgs {
-    let (at, to_revision) = match point {
-        None => (None, None),
-        Some(PointInTime::Time(time_ms)) => (Some(time_ms), None),
-        Some(PointInTime::Revision(revision)) => (None, Some(revision)),
+pub(super) fn source_spec(archive: &ArchiveArgs, point: Option<PointInTime>) -> SourceSpec {
+    let until = match point {
+        None => Until::Newest,
+        Some(PointInTime::Time(time_ms)) => Until::Time(time_ms),
+        Some(PointInTime::Revision(revision)) => Until::Revision(revision),
     };
-    SourceArgs {
-        from: archive.archive.clone(),
-        at,
-        to_revision,
+    SourceSpec {
+        from: archive.archive.clone().unwrap_or_default(),
+        until,
         cluster: archive.cluster.clone(),
         key_file: archive.key_file.clone(),
         unencrypted_until: archive.unencrypted_until,
-        skip_hash_check: false,
-        is_read_only: true,
-        keep_revisions: false,
         running: archive.running.clone(),
+        ..SourceSpec::default()
     }
 }
 
-/// A historical state in a temporary directory, which is removed on drop.
-pub(super) struct ArchiveReader {
-    /// The store at the requested point. Declared first, so that it closes before its directory is removed.
-    pub(super) store: Store,
-    /// A time by which its revision had been reached, in Unix milliseconds, if known.
-    time_ms: Option<u64>,
-    /// The known times of this and earlier revisions.
-    pub(super) times: Times,
-    /// Human-readable description of the source.
-    origin: String,
-    _staging: StagingDir,
-}
+/// A historical state, as the client commands read it.
+#[derive(derive_more::Deref)]
+pub(super) struct ArchiveReader(PastState);
 
 impl ArchiveReader {
-    /// Restores the state that `source` names into a temporary directory and opens it. Blocks, so it must not
-    /// be called from an async task.
-    ///
-    /// # Errors
-    /// [`Failure`] if the state does not exist or cannot be read or written.
-    pub(super) fn open(source: &SourceArgs) -> Result<Self, Failure> {
-        let source = source.inspect()?;
-        let staging = StagingDir::temporary()?;
-        let RestoredState { store, origin, .. } =
-            source.stage(&initial_store_dir(&staging.state()), false)?;
-        let revision = store.revision();
-        let staleness = if let Origin::Archive(replay) = &origin { replay.staleness_warning() } else { None };
-        let from =
-            staleness.map_or_else(|| source.to_string(), |staleness| format!("{source} ({staleness})"));
-        let time_ms = origin.time_ms(revision);
-        let times = origin.into_times(revision);
-        Ok(Self { store, time_ms, times, origin: from, _staging: staging })
+    pub(super) fn open(spec: &SourceSpec) -> Result<Self, RecoveryError> {
+        with_progress(|progress| PastState::open(spec, progress)).map(Self)
     }
 
     fn read_error(&self, error: &ReadError) -> String {

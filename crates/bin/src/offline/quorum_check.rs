@@ -1,23 +1,23 @@
 //! Keeps `kvorum recover` from replacing a cluster that is still running.
 
 use std::path::Path;
-use std::sync::Arc;
 
 use clap::{Args as _, FromArgMatches as _};
-use kvorum::node::running_quorum::{RunningQuorum, running_quorum};
+use kvorum::node::peer_client;
+use kvorum::recovery::running_quorum::{RunningQuorum, running_quorum};
+use kvorum::recovery::{RecoveryError, Survivor};
 use kvorum::store::data_dir::DataDir;
-use kvorum::store::repair::inspect::DataDirReport;
 use kvorum_config::{Config, ServeArgs};
 
-use super::report::Failure;
+use super::runtime::block_on;
 
-fn invalid(error: &dyn std::fmt::Display) -> Failure {
-    Failure::new("invalid_input", format!("cannot contact the other members: {error}"))
+fn invalid(error: &dyn std::fmt::Display) -> RecoveryError {
+    RecoveryError::new("invalid_input", format!("cannot contact the other members: {error}"))
         .hint("correct --config and the KVORUM_ variables, or add --force to skip this check")
 }
 
 /// Loads the configuration of the node in `data` from `file` and the environment, as the node does.
-pub(super) fn node_config(data: &DataDir, file: Option<&Path>) -> Result<Config, Failure> {
+pub(super) fn node_config(data: &DataDir, file: Option<&Path>) -> Result<Config, RecoveryError> {
     let matches = ServeArgs::augment_args(clap::Command::new("kvorum")).try_get_matches_from(["kvorum"]);
     let mut args =
         matches.and_then(|it| ServeArgs::from_arg_matches(&it)).map_err(|error| invalid(&error))?;
@@ -27,18 +27,13 @@ pub(super) fn node_config(data: &DataDir, file: Option<&Path>) -> Result<Config,
     Config::load(args).map_err(|error| invalid(&error))
 }
 
-/// Returns the reason not to recover `data`, if a quorum of its cluster responds to the credentials in `config`.
-pub(super) fn objection(
-    data: &Arc<DataDir>,
-    report: &DataDirReport,
-    config: &Config,
-) -> Result<Option<Failure>, Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| invalid(&error))?;
-    let found = runtime.block_on(running_quorum(config, data, report.membership()));
-    // Do not wait for a name lookup that hangs.
-    runtime.shutdown_background();
-    let Some(RunningQuorum { voters, is_certain }) = found.map_err(|error| invalid(&error))? else {
+/// Returns the reason not to recover `node`, if a quorum of its cluster responds to the credentials in `config`.
+pub(super) fn objection(node: &Survivor, config: &Config) -> Result<Option<RecoveryError>, RecoveryError> {
+    let found = block_on(async {
+        let client = peer_client(config).map_err(|error| invalid(&error))?;
+        Ok::<_, RecoveryError>(running_quorum(config, client, &node.data, node.report.membership()).await)
+    })??;
+    let Some(RunningQuorum { voters, is_certain }) = found else {
         return Ok(None);
     };
 
@@ -57,5 +52,5 @@ pub(super) fn objection(
             "pass the node's configuration file with --config, and check its secret and certificates, so that they can be identified; or stop them; or add --force",
         )
     };
-    Ok(Some(Failure::new("quorum_running", message).hint(hint)))
+    Ok(Some(RecoveryError::new("quorum_running", message).hint(hint)))
 }

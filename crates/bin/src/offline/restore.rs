@@ -2,27 +2,20 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::builder::RangedU64ValueParser;
-use kvorum::recovery::leases::retire_leases;
-use kvorum::recovery::leases::{LeasedKeys, bump_revision, leased_keys};
-use kvorum::store::apply::load_auth_store;
-use kvorum::store::generation::{complete_state, initial_store_dir};
-use kvorum::store::lineage::set_former_archive;
-use kvorum::store::repair::verify_state::count_keys;
-use kvorum::store::replay::Replayed;
+use clap::builder::{RangedI64ValueParser, RangedU64ValueParser};
+use kvorum::recovery::leases::LeasedKeys;
+use kvorum::recovery::restore::{Destination, Origin, Restored, SourceSpec};
+use kvorum::recovery::{self, RecoveryError};
+use kvorum::store::replay::{Replayed, Until};
 use kvorum_backup_format::Header;
+use kvorum_cli::time_spec::parse_time;
 use kvorum_cli::{Format, OutputArgs};
 use kvorum_core::NodeId;
-use kvorum_core::command::Alarm;
-use kvorum_mvcc::ScanBudget;
-use kvorum_units::format_time;
-use kvorum_units::pluralize;
+use kvorum_units::{format_time, pluralize};
 use serde_json::{Value, json};
 
-use super::report::{Failure, Report};
-use super::revision_bump::{revision_warnings, unseen_revision};
-use super::source::{Origin, RestoredState, Source, SourceArgs};
-use super::staging_dir::StagingDir;
+use super::progress::with_progress;
+use super::report::Report;
 
 /// Text at the end of the command's help.
 pub(crate) const HELP: &str = "Examples:
@@ -59,6 +52,58 @@ pub(super) const STOP_OLD_CLUSTER: &str = "Before you start this node, stop all 
 /// Required options are checked here rather than by Clap, so that the error can include a hint.
 const USAGE: &str = "kvorum restore --from <FILE-OR-TARGET> --data-dir <DIR> [OPTIONS]";
 
+/// The source to restore from, and the point in time to restore to.
+#[derive(Debug, Clone, clap::Args)]
+pub(super) struct SourceArgs {
+    /// Backup file, etcd snapshot, or archive (a directory or `s3://BUCKET/PREFIX`)
+    #[arg(long, value_name = "FILE-OR-TARGET")]
+    from: Option<String>,
+    /// Restore to this time, such as '2026-12-12 14:03' (UTC) or '2h ago'; archives only
+    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "to_revision")]
+    at: Option<u64>,
+    /// Restore to this revision [default: the latest]
+    #[arg(long, value_name = "N", value_parser = RangedI64ValueParser::<i64>::new().range(1..))]
+    to_revision: Option<i64>,
+    /// Cluster to restore, if the archive has several [default: the newest, if they share one restore
+    /// lineage]
+    #[arg(long, value_name = "ID")]
+    cluster: Option<String>,
+    /// File with the archive's encryption key
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// Accept unencrypted objects from before this time, when the archive had no key yet
+    #[arg(long, value_name = "TIME", value_parser = parse_time, requires = "key_file")]
+    unencrypted_until: Option<u64>,
+    /// Accept an etcd snapshot with a missing or wrong checksum, such as a copy of etcd's database file or
+    /// one that `etcdutl hashkv` has written to
+    #[arg(long)]
+    skip_hash_check: bool,
+    /// Keep the revisions and history of an etcd snapshot, for a cluster that mirrors that etcd with
+    /// `kvorum migrate`
+    #[arg(long, conflicts_with = "at")]
+    keep_revisions: bool,
+}
+
+impl SourceArgs {
+    pub(super) fn spec(&self) -> SourceSpec {
+        let until = match (self.at, self.to_revision) {
+            (Some(time_ms), _) => Until::Time(time_ms),
+            (None, Some(revision)) => Until::Revision(revision),
+            (None, None) => Until::Newest,
+        };
+        SourceSpec {
+            from: self.from.clone().unwrap_or_default(),
+            until,
+            cluster: self.cluster.clone(),
+            key_file: self.key_file.clone(),
+            unencrypted_until: self.unencrypted_until,
+            skip_hash_check: self.skip_hash_check,
+            keep_revisions: self.keep_revisions,
+            running: None,
+        }
+    }
+}
+
 /// Arguments of `restore`.
 #[derive(Debug, clap::Args)]
 #[command(override_usage = USAGE)]
@@ -90,7 +135,7 @@ impl RestoreArgs {
     }
 
     /// Rejects a command line that lacks a source or a destination.
-    pub(super) fn check(&self) -> Result<(), Failure> {
+    pub(super) fn check(&self) -> Result<(), RecoveryError> {
         let (message, hint) = match (&self.source.from, &self.data_dir) {
             (None, _) => (
                 "--from is missing",
@@ -106,257 +151,174 @@ impl RestoreArgs {
             ),
             (Some(_), _) => return Ok(()),
         };
-        Err(Failure::new("invalid_input", message).hint(hint))
+        Err(RecoveryError::new("invalid_input", message).hint(hint))
     }
 }
 
 /// Creates the data directory. A dry run leaves nothing behind.
-pub(super) fn restore(args: &RestoreArgs) -> Result<Report, Failure> {
-    // Validate the source before creating anything or reading much.
-    let source = args.source.inspect()?;
-    let staging = args.data_dir.as_deref().map_or_else(StagingDir::temporary, StagingDir::open)?;
-    let restored = Restored::build(args, &source, &staging.state())?;
-    if !args.dry_run {
-        staging.finish(args.id)?;
-    }
-    Ok(restored.report(args, &source))
+pub(super) fn restore(args: &RestoreArgs) -> Result<Report, RecoveryError> {
+    let target = Destination { data_dir: args.data_dir.clone(), node_id: args.id, is_dry_run: args.dry_run };
+    let restored = with_progress(|progress| recovery::restore(&args.source.spec(), &target, progress))?;
+    Ok(report(&restored, args))
 }
 
-/// Summary of a restored state.
-struct Restored {
-    origin: Origin,
-    /// Its revision in the source.
-    revision: i64,
-    keys: u64,
-    leased: LeasedKeys,
-    /// Number of keys that differ from the source's latest state, if known.
-    keys_omitted: Option<u64>,
-    /// Number of changes verified, if verification was requested.
-    verified: Option<u64>,
-    /// The revision from which the new cluster continues.
-    bumped: i64,
-    auth_enabled: bool,
-    alarms: Vec<Alarm>,
-    /// Warnings for the operator.
-    warnings: Vec<String>,
+fn report(restored: &Restored, args: &RestoreArgs) -> Report {
+    let Restored { source, origin, revision, keys, bumped, auth_enabled, alarms, warnings, .. } = restored;
+    let newest = origin.newest();
+    let mut lines = vec![match origin {
+        Origin::Backup(header) => {
+            let Header { cluster_id, node_id, created_ms, release, .. } = header;
+            let created = format_time(*created_ms);
+            let by = format!("node {node_id} of cluster {cluster_id}, release {release}");
+            format!("{source}: revision {newest}, created {created} by {by}")
+        }
+        Origin::Etcd(_) => format!("{source}: revision {newest}, an etcd snapshot"),
+        Origin::Archive(replay) => {
+            format!("{source}, revision {newest} at {}", format_time(replay.replayed.newest.time_ms))
+        }
+    }];
+
+    let time_ms = origin.replayed().and_then(|created| created.time_ms);
+    let at = time_ms.map_or_default(|time_ms| format!(" at {}", format_time(time_ms)));
+    lines.push(format!("restored: revision {revision}{at}, {}", pluralize(*keys, "key")));
+    lines.push(loss_summary(restored));
+    lines.extend(lease_summary(&restored.leased, args.source.keep_revisions));
+    lines.extend(warnings.iter().map(|warning| format!("note: {warning}")));
+    lines.extend(
+        alarms.iter().map(|alarm| format!("note: the alarm {alarm} is active, as it was in the source")),
+    );
+    lines.extend(verification_summary(restored));
+
+    match &args.data_dir {
+        Some(dir) if !args.dry_run => {
+            if args.source.keep_revisions {
+                lines.push(format!("revision kept at {bumped}; only `kvorum migrate` may write to this cluster until the cutover"));
+            } else {
+                lines.push(format!("revision bumped to {bumped}; clients must resynchronize, and those that held locks must restart"));
+                lines.push(STOP_OLD_CLUSTER.to_owned());
+            }
+            lines.extend(next_steps(dir, args.id, args.id, *auth_enabled, matches!(origin, Origin::Etcd(_))));
+        }
+        Some(_) | None => lines.push("dry run: no data directory was created".to_owned()),
+    }
+    Report { lines, json: json(restored, args) }
 }
 
-impl Restored {
-    /// Builds the state directory `state` from the source.
-    fn build(args: &RestoreArgs, source: &Source, state: &Path) -> Result<Self, Failure> {
-        let store_dir = initial_store_dir(state);
-        let staged = source.stage(&store_dir, args.dry_run)?;
-        let RestoredState { store, origin, verified, mut keys_omitted } = staged;
-        let revision = store.revision();
-        let keys = count_keys(&store, &ScanBudget::unlimited())?;
-
-        // Clients may have seen later revisions in the old cluster, which the new one must not reuse, and may hold locks
-        // that it lacks.
-        let bumped = if args.source.keep_revisions {
-            revision
-        } else {
-            retire_leases(&store)?;
-            bump_revision(&store, 0, unseen_revision(origin.newest()))?
+/// Describes what the source has that the restored state lacks.
+fn loss_summary(restored: &Restored) -> String {
+    let later = restored.origin.newest() - restored.revision;
+    if later == 0 {
+        // The source cannot know what its cluster acknowledged later.
+        let lost = match restored.origin {
+            Origin::Archive(_) if restored.origin.is_truncated() => "the unreadable end of the archive",
+            Origin::Archive(_) => "nothing that was archived; any later writes are lost",
+            Origin::Backup(_) | Origin::Etcd(_) => "nothing that is in the file; any later writes are lost",
         };
-        let leased = leased_keys(&store)?;
-        let auth_enabled = load_auth_store(&store)?.is_enabled();
-        let alarms = store.alarms();
-
-        // Always overwrite it: the source may record a predecessor of its own.
-        set_former_archive(&store, origin.cluster_id().unwrap_or_default(), None)?;
-        store.close()?;
-        complete_state(state)?;
-
-        let mut warnings = origin.warnings();
-        warnings.extend(revision_warnings(bumped));
-
-        // Counting the omitted keys of an archive takes a second restore, so only a dry run does it.
-        if let (Source::Archive(archived), None, true) = (source, keys_omitted, args.dry_run) {
-            match archived.keys_changed_between(revision, origin.newest(), &store_dir) {
-                Ok(keys) => keys_omitted = keys,
-                Err(error) => warnings.push(format!("cannot restore the latest state: {error}")),
-            }
-        }
-
-        Ok(Self {
-            origin,
-            revision,
-            keys,
-            leased,
-            keys_omitted,
-            verified,
-            bumped,
-            auth_enabled,
-            alarms,
-            warnings,
-        })
+        return format!("omitted: {lost}");
     }
 
-    fn report(&self, args: &RestoreArgs, source: &Source) -> Report {
-        let Self { origin, revision, keys, bumped, auth_enabled, alarms, warnings, .. } = self;
-        let newest = origin.newest();
-        let mut lines = vec![match origin {
-            Origin::Backup(header) => {
-                let Header { cluster_id, node_id, created_ms, release, .. } = header;
-                let created = format_time(*created_ms);
-                let by = format!("node {node_id} of cluster {cluster_id}, release {release}");
-                format!("{source}: revision {newest}, created {created} by {by}")
-            }
-            Origin::Etcd(_) => format!("{source}: revision {newest}, an etcd snapshot"),
-            Origin::Archive(replay) => {
-                format!("{source}, revision {newest} at {}", format_time(replay.replayed.newest.time_ms))
-            }
-        }];
-
-        let time_ms = origin.replayed().and_then(|created| created.time_ms);
-        let at = time_ms.map_or_default(|time_ms| format!(" at {}", format_time(time_ms)));
-        lines.push(format!("restored: revision {revision}{at}, {}", pluralize(*keys, "key")));
-        lines.push(self.loss_summary());
-        lines.extend(self.lease_summary(args.source.keep_revisions));
-        lines.extend(warnings.iter().map(|warning| format!("note: {warning}")));
-        lines.extend(
-            alarms.iter().map(|alarm| format!("note: the alarm {alarm} is active, as it was in the source")),
-        );
-        lines.extend(self.verification_summary());
-
-        match &args.data_dir {
-            Some(dir) if !args.dry_run => {
-                if args.source.keep_revisions {
-                    lines.push(format!("revision kept at {bumped}; only `kvorum migrate` may write to this cluster until the cutover"));
-                } else {
-                    lines.push(format!("revision bumped to {bumped}; clients must resynchronize, and those that held locks must restart"));
-                    lines.push(STOP_OLD_CLUSTER.to_owned());
-                }
-                lines.extend(next_steps(
-                    dir,
-                    args.id,
-                    args.id,
-                    *auth_enabled,
-                    matches!(origin, Origin::Etcd(_)),
-                ));
-            }
-            Some(_) | None => lines.push("dry run: no data directory was created".to_owned()),
-        }
-        Report { lines, json: self.json(args) }
+    let mut loss = format!("omitted: {}", pluralize(later.unsigned_abs(), "later revision"));
+    if let Some(Replayed { time_ms: Some(from), newest, .. }) = restored.origin.replayed() {
+        let [from, to] = [*from, newest.time_ms].map(format_time);
+        loss = format!("{loss}, from {from} to {to}");
     }
-
-    /// Describes what the source has that the restored state lacks.
-    fn loss_summary(&self) -> String {
-        let later = self.origin.newest() - self.revision;
-        if later == 0 {
-            // The source cannot know what its cluster acknowledged later.
-            let lost = match self.origin {
-                Origin::Archive(_) if self.origin.is_truncated() => "the unreadable end of the archive",
-                Origin::Archive(_) => "nothing that was archived; any later writes are lost",
-                Origin::Backup(_) | Origin::Etcd(_) => {
-                    "nothing that is in the file; any later writes are lost"
-                }
-            };
-            return format!("omitted: {lost}");
-        }
-
-        let mut loss = format!("omitted: {}", pluralize(later.unsigned_abs(), "later revision"));
-        if let Some(Replayed { time_ms: Some(from), newest, .. }) = self.origin.replayed() {
-            let [from, to] = [*from, newest.time_ms].map(format_time);
-            loss = format!("{loss}, from {from} to {to}");
-        }
-        match self.keys_omitted {
-            Some(1) => format!("{loss}, in which 1 key differs"),
-            Some(keys) => format!("{loss}, in which {keys} keys differ"),
-            None => loss,
-        }
+    match restored.keys_omitted {
+        Some(1) => format!("{loss}, in which 1 key differs"),
+        Some(keys) => format!("{loss}, in which {keys} keys differ"),
+        None => loss,
     }
+}
 
-    /// Describes what becomes of the leased keys.
-    fn lease_summary(&self, are_renewable: bool) -> Vec<String> {
-        let LeasedKeys { live, expired, first_expired } = &self.leased;
-        let mut lines = Vec::new();
-        if *expired > 0 {
-            let named: Vec<_> = first_expired.iter().map(|key| key.escape_ascii().to_string()).collect();
-            let more = if *expired > named.len() as u64 { ", …" } else { "" };
-            lines.push(format!(
-                "expired: {} whose lease has ended, to be deleted when the cluster starts: {}{more}",
-                pluralize(*expired, "key"),
-                named.join(", ")
-            ));
-        }
-        if *live > 0 {
-            let renewals = if are_renewable { " unless renewed" } else { "; their leases cannot be renewed" };
-            lines.push(format!("leased: {}, to expire after a full TTL{renewals}", pluralize(*live, "key")));
-        }
-        lines
+/// Describes what becomes of the leased keys.
+fn lease_summary(leased: &LeasedKeys, are_renewable: bool) -> Vec<String> {
+    let LeasedKeys { live, expired, first_expired } = leased;
+    let mut lines = Vec::new();
+    if *expired > 0 {
+        let named: Vec<_> = first_expired.iter().map(|key| key.escape_ascii().to_string()).collect();
+        let more = if *expired > named.len() as u64 { ", …" } else { "" };
+        lines.push(format!(
+            "expired: {} whose lease has ended, to be deleted when the cluster starts: {}{more}",
+            pluralize(*expired, "key"),
+            named.join(", ")
+        ));
     }
-
-    /// Describes what was verified, if anything.
-    fn verification_summary(&self) -> Option<String> {
-        // etcd's changes have no hashes.
-        let changes = if matches!(self.origin, Origin::Etcd(_)) { None } else { self.verified };
-        let changes = changes.map(|changes| match changes {
-            1 => "the hash of 1 change".to_owned(),
-            _ => format!("the hashes of {changes} changes"),
-        });
-
-        let segments =
-            self.origin.replayed().map(|made| made.verified_segments).filter(|segments| *segments > 0);
-        let log = segments.map(|segments| match segments {
-            1 => "the state after 1 log segment".to_owned(),
-            _ => format!("the state after each of {segments} log segments"),
-        });
-
-        match (changes, log) {
-            (Some(changes), Some(log)) => Some(format!("verified: {changes}, and {log}")),
-            (Some(changes), None) => Some(format!("verified: {changes}")),
-            // A base backup's recorded state hash does not verify its contents.
-            (None, Some(log)) => Some(format!("compared: the checksums of all files, and {log}")),
-            (None, None) => None,
-        }
+    if *live > 0 {
+        let renewals = if are_renewable { " unless renewed" } else { "; their leases cannot be renewed" };
+        lines.push(format!("leased: {}, to expire after a full TTL{renewals}", pluralize(*live, "key")));
     }
+    lines
+}
 
-    fn json(&self, args: &RestoreArgs) -> Value {
-        let Self {
-            origin,
-            revision,
-            keys,
-            leased,
-            keys_omitted,
-            verified,
-            bumped,
-            auth_enabled,
-            alarms,
-            warnings,
-        } = self;
-        let (source, header) = match origin {
-            Origin::Backup(header) => ("backup", Some(header)),
-            Origin::Etcd(_) => ("etcd", None),
-            Origin::Archive(_) => ("archive", None),
-        };
-        let replayed = origin.replayed();
+/// Describes what was verified, if anything.
+fn verification_summary(restored: &Restored) -> Option<String> {
+    // etcd's changes have no hashes.
+    let changes = if matches!(restored.origin, Origin::Etcd(_)) { None } else { restored.verified };
+    let changes = changes.map(|changes| match changes {
+        1 => "the hash of 1 change".to_owned(),
+        _ => format!("the hashes of {changes} changes"),
+    });
 
-        json!({
-            "file": args.source.from,
-            "source": source,
-            "created_ms": header.map(|header| header.created_ms),
-            "cluster_id": origin.cluster_id(),
-            "node_id": header.map(|header| header.node_id),
-            "last_revision": origin.newest(),
-            "last_time_ms": replayed.map(|replayed| replayed.newest.time_ms),
-            "revision": revision,
-            "time_ms": origin.time_ms(*revision),
-            "keys": keys,
-            "keys_leased": leased.live,
-            "keys_expired": leased.expired,
-            "first_expired_keys": leased.first_expired.iter().map(|key| key.escape_ascii().to_string()).collect::<Vec<_>>(),
-            "revisions_omitted": origin.newest() - revision,
-            "keys_omitted": keys_omitted,
-            "bumped_revision": bumped,
-            "verified_changes": verified,
-            "verified_segments": replayed.map(|replayed| replayed.verified_segments),
-            "auth_enabled": auth_enabled,
-            "alarms": alarms.iter().map(ToString::to_string).collect::<Vec<_>>(),
-            "warnings": warnings,
-            "dry_run": args.dry_run,
-        })
+    let segments =
+        restored.origin.replayed().map(|made| made.verified_segments).filter(|segments| *segments > 0);
+    let log = segments.map(|segments| match segments {
+        1 => "the state after 1 log segment".to_owned(),
+        _ => format!("the state after each of {segments} log segments"),
+    });
+
+    match (changes, log) {
+        (Some(changes), Some(log)) => Some(format!("verified: {changes}, and {log}")),
+        (Some(changes), None) => Some(format!("verified: {changes}")),
+        // A base backup's recorded state hash does not verify its contents.
+        (None, Some(log)) => Some(format!("compared: the checksums of all files, and {log}")),
+        (None, None) => None,
     }
+}
+
+fn json(restored: &Restored, args: &RestoreArgs) -> Value {
+    let Restored {
+        origin,
+        revision,
+        keys,
+        leased,
+        keys_omitted,
+        verified,
+        bumped,
+        auth_enabled,
+        alarms,
+        warnings,
+        ..
+    } = restored;
+    let (source, header) = match origin {
+        Origin::Backup(header) => ("backup", Some(header)),
+        Origin::Etcd(_) => ("etcd", None),
+        Origin::Archive(_) => ("archive", None),
+    };
+    let replayed = origin.replayed();
+
+    json!({
+        "file": args.source.from,
+        "source": source,
+        "created_ms": header.map(|header| header.created_ms),
+        "cluster_id": origin.cluster_id(),
+        "node_id": header.map(|header| header.node_id),
+        "last_revision": origin.newest(),
+        "last_time_ms": replayed.map(|replayed| replayed.newest.time_ms),
+        "revision": revision,
+        "time_ms": origin.time_ms(*revision),
+        "keys": keys,
+        "keys_leased": leased.live,
+        "keys_expired": leased.expired,
+        "first_expired_keys": leased.first_expired.iter().map(|key| key.escape_ascii().to_string()).collect::<Vec<_>>(),
+        "revisions_omitted": origin.newest() - revision,
+        "keys_omitted": keys_omitted,
+        "bumped_revision": bumped,
+        "verified_changes": verified,
+        "verified_segments": replayed.map(|replayed| replayed.verified_segments),
+        "auth_enabled": auth_enabled,
+        "alarms": alarms.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "warnings": warnings,
+        "dry_run": args.dry_run,
+    })
 }
 
 /// Returns instructions for starting a cluster from the directory of node `id`. One imported from etcd needs a gRPC

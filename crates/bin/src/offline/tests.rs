@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Command as Line;
+use kvorum::backups::etcd_import::ENGINE_OPTIONS;
+use kvorum::recovery::RecoveryError;
 use kvorum::recovery::new_cluster::adopt_state;
 use kvorum::service::Consistency;
 use kvorum::store::data_dir::{ClusterId, DataDir, EtcdFiles, LogPosition, force_new_cluster_at_start};
@@ -40,11 +42,11 @@ fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-fn restored(args: &[&str]) -> Result<Report, Failure> {
+fn restored(args: &[&str]) -> Result<Report, RecoveryError> {
     restore::restore(&parsed(args))
 }
 
-fn recovered(args: &[&str]) -> Result<Report, Failure> {
+fn recovered(args: &[&str]) -> Result<Report, RecoveryError> {
     recover::recover(&parsed(args))
 }
 
@@ -256,22 +258,6 @@ fn failed_restore_leaves_directory_unchanged() {
     assert_eq!(names(&data_dir), ["IDENTITY", "LOCK", "secret", "state"]);
     let again = restored(&args).unwrap_err().message;
     assert!(again.contains("is already a node's data directory"), "{again}");
-}
-
-#[test]
-fn only_abandoned_temp_dirs_are_removed() {
-    let active = staging_dir::StagingDir::temporary().unwrap();
-    let killed = std::env::temp_dir().join(format!("kvorum-restore-{}", std::process::id()));
-    fs::create_dir_all(killed.join("restoring/state")).unwrap();
-    fs::write(killed.join("LOCK"), "").unwrap();
-    drop(staging_dir::StagingDir::temporary().unwrap());
-    // A concurrent test may be in the middle of removing it.
-    let until = Instant::now() + Duration::from_secs(60);
-    while killed.exists() {
-        assert!(Instant::now() < until, "{} was not removed", killed.display());
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    assert!(active.state().exists());
 }
 
 /// Waits until the node elects itself leader.

@@ -2,12 +2,13 @@
 
 use std::path::PathBuf;
 
+use kvorum::recovery::RecoveryError;
 use kvorum::store::data_dir::DataDir;
 use kvorum_cli::OutputArgs;
 use kvorum_config::locate_data_dir;
 use serde_json::json;
 
-use super::report::{Failure, Report};
+use super::report::Report;
 
 /// Text at the end of the command's help.
 pub(crate) const HELP: &str = "Examples:
@@ -33,7 +34,7 @@ pub(crate) struct UnfenceArgs {
     pub(super) output: OutputArgs,
 }
 
-pub(super) fn unfence(args: &UnfenceArgs) -> Result<Report, Failure> {
+pub(super) fn unfence(args: &UnfenceArgs) -> Result<Report, RecoveryError> {
     let data = DataDir::open_stopped(&locate_data_dir(&args.data_dir))?;
     let node = data.node_id();
     let lifted = data.lift_fence()?;

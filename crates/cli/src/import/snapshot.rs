@@ -127,7 +127,7 @@ async fn load(
 
     // Bump the revision first, so that the imported keys get revisions above it.
     let bumped = bump_revision(client, revision, args.bump_revision).await?;
-    if let Some(warning) = bumped.and_then(crate::long_revision_warning) {
+    if let Some(warning) = bumped.and_then(kvorum_api::long_revision_warning) {
         io.notice(&format!("warning: {warning}"));
     }
 

@@ -2,7 +2,9 @@
 
 use std::path::PathBuf;
 
+use kvorum::recovery::restore::SourceSpec;
 use kvorum::store::lineage::former_archive;
+use kvorum::store::replay::keys_changed_between;
 use kvorum_archive::{Archive, ChainEnd, Position, Sample, Segment, SegmentHeader, Target};
 use kvorum_cli::history::HistorySource as _;
 use kvorum_core::codec::Writer as _;
@@ -44,6 +46,10 @@ fn write_archive(dir: &Path, cluster: &str, started_ms: u64) -> PathBuf {
     };
     run(writing);
     target
+}
+
+fn spec(args: &[&str]) -> SourceSpec {
+    parsed::<restore::SourceArgs>(args).spec()
 }
 
 /// Appends an empty segment that spans `time_ms` milliseconds.
@@ -107,8 +113,8 @@ fn archive_restores_to_point_in_time() {
     assert_eq!([value(&store, "a"), value(&store, "b")], ["4", "3"]);
     assert!(store.revision() > 1_000_000_000);
 
-    let past = archive_reader::ArchiveReader::open(&parsed(&["--from", text(&target), "--to-revision", "9"]))
-        .unwrap();
+    let past =
+        archive_reader::ArchiveReader::open(&spec(&["--from", text(&target), "--to-revision", "9"])).unwrap();
     assert_eq!((past.revision(), past.time_ms()), (9, Some(NOON + 8_000)));
     assert_eq!([value(&past.store, "a"), value(&past.store, "b")], ["8", "9"]);
     let times = [1, 2, 6, 9].map(|revision| past.times.time_of(revision));
@@ -136,7 +142,7 @@ fn restore_and_dry_run_name_an_interval_without_times() {
         assert!(note.contains("from 12 to 30, with --to-revision"), "{note}");
         assert!(lines.contains(&format!("note: {note}")), "{lines:?}");
     }
-    let undo = archive_reader::ArchiveReader::open(&parsed(&within)).unwrap();
+    let undo = archive_reader::ArchiveReader::open(&spec(&within)).unwrap();
     assert!(undo.origin().contains("has no times"), "{}", undo.origin());
 
     for (target_option, revision) in [(["--at", "2030-01-01 12:00:29"], 30), (["--to-revision", "21"], 21)] {
@@ -171,10 +177,11 @@ fn lost_segment_error_offers_a_revision_that_can_be_restored() {
 #[test]
 fn changed_keys_are_counted_up_to_given_end_revision() {
     let dir = tempfile::tempdir().unwrap();
-    let (target, scratch) = (write_archive(dir.path(), ONE, NOON), dir.path().join("place"));
-    fs::create_dir(&scratch).unwrap();
-    let archived = from_archive::ArchiveSource::open(text(&target), &parsed(&[])).unwrap();
-    let counted = [5, 11].map(|end| archived.keys_changed_between(4, end, &scratch).unwrap());
+    let archive = Target::open(text(&write_archive(dir.path(), ONE, NOON)), None).unwrap().archive(ONE);
+    let counted = [5, 11].map(|end| {
+        let scratch = tempfile::tempdir().unwrap();
+        run(keys_changed_between(&archive, 4, end, scratch.path(), &ENGINE_OPTIONS)).unwrap()
+    });
     assert_eq!(counted, [Some(1), Some(2)]);
 }
 
@@ -184,14 +191,14 @@ fn run<T>(work: impl Future<Output = T>) -> T {
 }
 
 /// Returns the cluster that a restore from `target` selects.
-fn chosen(target: &Path, more: &[&str]) -> Result<String, Failure> {
+fn chosen(target: &Path, more: &[&str]) -> Result<String, RecoveryError> {
     let report = restored(&[&["--from", text(target), "--dry-run"], more].concat());
     report.map(|report| report.json["cluster_id"].as_str().unwrap().to_owned())
 }
 
 /// Returns the cluster selected for restoring keys into the `running` cluster.
-fn chosen_for_undo(target: &Path, running: &str, more: &[&str]) -> Result<String, Failure> {
-    let mut args: source::SourceArgs = parsed(&[&["--from", text(target)], more].concat());
+fn chosen_for_undo(target: &Path, running: &str, more: &[&str]) -> Result<String, RecoveryError> {
+    let mut args = spec(&[&["--from", text(target)], more].concat());
     args.running = Some(running.to_owned());
     let past = archive_reader::ArchiveReader::open(&args)?;
     Ok(past.origin().rsplit(' ').next().unwrap().to_owned())
@@ -202,8 +209,8 @@ fn new_cluster_next_to_lost_one_requires_explicit_choice() {
     let dir = tempfile::tempdir().unwrap();
     let target = write_archive(dir.path(), ONE, NOON);
     write_archive(dir.path(), OTHER, NOON + 20_000);
-    let rejected = |rejected: Result<String, Failure>| {
-        let Failure { message, hint, .. } = rejected.unwrap_err();
+    let rejected = |rejected: Result<String, RecoveryError>| {
+        let RecoveryError { message, hint, .. } = rejected.unwrap_err();
         assert!(message.contains(&format!("{ONE}: from 2030-01-01 12:00:00 UTC")), "{message}");
         assert!(message.contains(&format!("{OTHER}: from 2030-01-01 12:00:20 UTC")), "{message}");
         let dry_run = format!("kvorum restore --from {} --cluster {ONE} --dry-run", text(&target));

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use kvorum_cli::long_revision_warning;
+use kvorum_api::long_revision_warning;
 
 /// 2026-01-01T00:00:00Z, as Unix time.
 const EPOCH: Duration = Duration::from_secs(1_767_225_600);

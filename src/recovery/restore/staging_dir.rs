@@ -2,7 +2,7 @@
 //!
 //! The state is built in a subdirectory of the new data directory rather than next to it, because the data
 //! directory is often a mount point, and files cannot be renamed across file systems. Once complete, the
-//! state is moved into place, and writing `IDENTITY` turns the whole into a data directory. Until then a node
+//! state is moved into place, and moving `IDENTITY` turns the whole into a data directory. Until then a node
 //! refuses to start on it, and the next restore clears it.
 
 use std::env;
@@ -11,13 +11,10 @@ use std::io;
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 
-use kvorum::store::data_dir::{
-    RESTORING, create_dir, force_new_cluster_at_start, missing_dirs, remove_dir, reserve, sync_dir,
-};
-use kvorum_core::NodeId;
 use kvorum_core::error::StorageError;
 
-use super::report::Failure;
+use crate::recovery::RecoveryError;
+use crate::store::data_dir::{RESTORING, create_dir, missing_dirs, remove_dir, reserve, sync_dir};
 
 /// Name of the state directory, both while staging and in a data directory.
 const STATE: &str = "state";
@@ -36,7 +33,7 @@ pub(super) struct StagingDir {
 
 impl StagingDir {
     /// Locks and prepares `root`, which must be empty or not exist.
-    pub(super) fn open(root: &Path) -> Result<Self, Failure> {
+    pub(super) fn open(root: &Path) -> Result<Self, RecoveryError> {
         let created = missing_dirs(root).map(Path::to_owned).collect();
         let had_lock = root.join("LOCK").exists();
         let lock = reserve(root)?;
@@ -51,7 +48,7 @@ impl StagingDir {
     }
 
     /// Creates a temporary staging directory, and removes any left behind by killed commands.
-    pub(super) fn temporary() -> Result<Self, Failure> {
+    pub(super) fn temporary() -> Result<Self, RecoveryError> {
         // Use a random name, so that no other user can create it first: it will hold all the data.
         let name = getrandom::u64().unwrap_or_else(|_| u64::from(std::process::id()));
         let staging = Self::open(&env::temp_dir().join(format!("{TEMP_PREFIX}{name:016x}")))?;
@@ -79,29 +76,32 @@ impl StagingDir {
         }
     }
 
-    /// Returns the directory in which to build the state.
-    pub(super) fn state(&self) -> PathBuf {
-        self.root.join(RESTORING).join(STATE)
+    /// Returns the directory in which to build the data directory.
+    pub(super) fn dir(&self) -> PathBuf {
+        self.root.join(RESTORING)
     }
 
-    /// Turns this into the data directory of node `id`, which bootstraps a new cluster from the state when it
-    /// starts.
-    pub(super) fn finish(self, id: NodeId) -> Result<(), Failure> {
-        let state = self.state();
-        fs::rename(&state, self.root.join(STATE))
-            .map_err(|error| StorageError::file("moving", &state, &error))?;
-        sync_dir(&self.root)?;
-        force_new_cluster_at_start(&self.root, id)?;
-        // It is empty by now, and harmless if it stays.
-        let _ = fs::remove_dir(self.root.join(RESTORING));
+    /// Returns the directory in which to build the state.
+    pub(super) fn state(&self) -> PathBuf {
+        self.dir().join(STATE)
+    }
+
+    /// Moves the sealed data directory into place.
+    pub(super) fn finish(self) -> Result<(), RecoveryError> {
         if let Ok(owner) = fs::metadata(&self.root) {
             // Root can change the owner, and the directory's owner does not need to.
-            for name in ["LOCK", "IDENTITY", STATE] {
-                if chown_recursive(&self.root.join(name), &owner).is_err() {
-                    break;
-                }
-            }
+            let _ = chown_recursive(&self.root.join("LOCK"), &owner)
+                .and_then(|()| chown_recursive(&self.dir(), &owner));
         }
+
+        for name in [STATE, "IDENTITY"] {
+            let staged = self.dir().join(name);
+            fs::rename(&staged, self.root.join(name))
+                .map_err(|error| StorageError::file("moving", &staged, &error))?;
+            sync_dir(&self.root)?;
+        }
+        // It is empty by now, and harmless if it stays.
+        let _ = fs::remove_dir(self.dir());
         Ok(())
     }
 
@@ -142,6 +142,8 @@ impl Drop for StagingDir {
 
 #[cfg(test)]
 mod tests {
+    use std::time::{Duration, Instant};
+
     use super::*;
 
     #[test]
@@ -153,9 +155,26 @@ mod tests {
         }
         let staging = StagingDir::open(dir.path()).unwrap();
         fs::write(staging.state().join("file"), "").unwrap();
-        staging.finish(7).unwrap();
+        fs::write(staging.dir().join("IDENTITY"), "").unwrap();
+        staging.finish().unwrap();
         for name in ["LOCK", "IDENTITY", "state", "state/file"] {
             assert_eq!(dir.path().join(name).metadata().unwrap().uid(), owner, "{name}");
         }
+    }
+
+    #[test]
+    fn only_abandoned_temp_dirs_are_removed() {
+        let active = StagingDir::temporary().unwrap();
+        let killed = std::env::temp_dir().join(format!("kvorum-restore-{}", std::process::id()));
+        fs::create_dir_all(killed.join("restoring/state")).unwrap();
+        fs::write(killed.join("LOCK"), "").unwrap();
+        drop(StagingDir::temporary().unwrap());
+        // A concurrent test may be in the middle of removing it.
+        let until = Instant::now() + Duration::from_secs(60);
+        while killed.exists() {
+            assert!(Instant::now() < until, "{} was not removed", killed.display());
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        assert!(active.state().exists());
     }
 }

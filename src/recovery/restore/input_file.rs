@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use flate2::read::MultiGzDecoder;
 use kvorum_etcd_snapshot::CompressionFormat;
 
-use super::report::{Failure, source_error};
 use super::staging_dir::StagingDir;
+use crate::recovery::error::{RecoveryError, source_error};
 
 /// An uncompressed input file. It displays as the name that the user gave.
 #[derive(derive_more::Display)]
@@ -26,8 +26,8 @@ impl Input {
     /// Opens the file `name`, decompressing it if it is gzipped.
     ///
     /// # Errors
-    /// [`Failure`] if it cannot be read or decompressed, or uses another compression format.
-    pub(super) fn open(name: &str) -> Result<Self, Failure> {
+    /// [`RecoveryError`] if it cannot be read or decompressed, or uses another compression format.
+    pub(super) fn open(name: &str) -> Result<Self, RecoveryError> {
         let open = |path: &PathBuf| {
             File::open(path).map_err(|error| source_error(format!("cannot read {name}: {error}")))
         };

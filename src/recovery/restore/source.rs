@@ -1,126 +1,79 @@
 //! The source of a restore: a backup, an etcd snapshot or an archive, and the point to restore it to.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use clap::builder::RangedI64ValueParser;
-use kvorum::backups::etcd_import::{self, ChecksumPolicy, ImportSummary};
-use kvorum::store::data_dir::create_dir;
-use kvorum::store::repair::verify_state::verify_state_offline;
-use kvorum::store::replay::{Replayed, Times};
 use kvorum_archive::{Mark, Target};
 use kvorum_backup_format::Header;
-use kvorum_cli::time_spec::parse_time;
 use kvorum_core::command::FEATURE_LEVEL;
 use kvorum_mvcc::{OLDEST_REVISION, Store};
 
-use super::ENGINE_OPTIONS;
-use super::from_archive::{ArchiveSource, Replay};
+use super::from_archive::{ArchiveSource, Progress, Replay};
 use super::input_file::Input;
-use super::report::{Failure, source_error};
+use super::spec::SourceSpec;
+use crate::backups::etcd_import::ENGINE_OPTIONS;
+use crate::backups::etcd_import::{self, ChecksumPolicy, ImportSummary};
+use crate::recovery::error::{RecoveryError, source_error};
+use crate::store::data_dir::create_dir;
+use crate::store::repair::verify_state::verify_state_offline;
+use crate::store::replay::{Replayed, Times, Until};
 
-/// The source to restore from, and the point in time to restore to.
-#[derive(Debug, Clone, clap::Args)]
-pub(super) struct SourceArgs {
-    /// Backup file, etcd snapshot, or archive (a directory or `s3://BUCKET/PREFIX`)
-    #[arg(long, value_name = "FILE-OR-TARGET")]
-    pub(super) from: Option<String>,
-    /// Restore to this time, such as '2026-12-12 14:03' (UTC) or '2h ago'; archives only
-    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "to_revision")]
-    pub(super) at: Option<u64>,
-    /// Restore to this revision [default: the latest]
-    #[arg(long, value_name = "N", value_parser = RangedI64ValueParser::<i64>::new().range(1..))]
-    pub(super) to_revision: Option<i64>,
-    /// Cluster to restore, if the archive has several [default: the newest, if they share one restore
-    /// lineage]
-    #[arg(long, value_name = "ID")]
-    pub(super) cluster: Option<String>,
-    /// File with the archive's encryption key
-    #[arg(long, value_name = "FILE")]
-    pub(super) key_file: Option<PathBuf>,
-    /// Accept unencrypted objects from before this time, when the archive had no key yet
-    #[arg(long, value_name = "TIME", value_parser = parse_time, requires = "key_file")]
-    pub(super) unencrypted_until: Option<u64>,
-    /// Accept an etcd snapshot with a missing or wrong checksum, such as a copy of etcd's database file or
-    /// one that `etcdutl hashkv` has written to
-    #[arg(long)]
-    pub(super) skip_hash_check: bool,
-    /// Keep the revisions and history of an etcd snapshot, for a cluster that mirrors that etcd with
-    /// `kvorum migrate`
-    #[arg(long, conflicts_with = "at")]
-    pub(super) keep_revisions: bool,
-    /// Whether the state is only read, not turned into a data directory. A snapshot then needs no checksum.
-    #[arg(skip)]
-    pub(super) is_read_only: bool,
-    /// Id of the running cluster, if keys are being restored into it.
-    #[arg(skip)]
-    pub(super) running: Option<String>,
+/// Identifies the source, and rejects what it can before anything is created. An etcd snapshot is held to `checksum`,
+/// unless that check is skipped.
+pub(super) fn inspect(spec: &SourceSpec, checksum: ChecksumPolicy) -> Result<Source, RecoveryError> {
+    let from = &spec.from;
+    if Target::is_target(from) {
+        ensure_not_keeping_revisions(spec, from)?;
+        return Ok(Source::Archive(ArchiveSource::open(spec)?));
+    }
+
+    // A file that is not a backup is taken for an etcd snapshot.
+    let file = Input::open(from)?;
+    let is_backup = kvorum_backup_format::is_backup(&file.path)
+        .map_err(|error| source_error(format!("cannot read {from}: {error}")))?;
+    ensure_no_archive_options(spec, from)?;
+    let to_revision = if let Until::Revision(revision) = spec.until { Some(revision) } else { None };
+    if !is_backup {
+        let checksum = if spec.skip_hash_check { ChecksumPolicy::Skipped } else { checksum };
+        return Ok(Source::Etcd { file, to_revision, checksum, keeps_history: spec.keep_revisions });
+    }
+
+    ensure_not_keeping_revisions(spec, from)?;
+    let header = kvorum_backup_format::read_header(&file.path).map_err(source_error)?;
+    let oldest = header.compacted.max(OLDEST_REVISION);
+    let newest = header.revision;
+    match to_revision {
+        Some(revision) if !(oldest..=newest).contains(&revision) => {
+            let available = format!("{from} has revisions from {oldest} to {newest}");
+            Err(source_error(format!("cannot restore revision {revision}: {available}")))
+        }
+        Some(_) | None => Ok(Source::Backup { file, header, to_revision }),
+    }
 }
 
-impl SourceArgs {
-    /// Identifies the source, and rejects what it can before anything is created.
-    pub(super) fn inspect(&self) -> Result<Source, Failure> {
-        let Some(from) = &self.from else {
-            let hint = "specify a backup, an etcd snapshot or an archive with --from";
-            return Err(source_error("there is nothing to restore from").hint(hint));
-        };
-        if Target::is_target(from) {
-            self.ensure_not_keeping_revisions(from)?;
-            return Ok(Source::Archive(ArchiveSource::open(from, self)?));
-        }
-
-        // A file that is not a backup is taken for an etcd snapshot.
-        let file = Input::open(from)?;
-        let is_backup = kvorum_backup_format::is_backup(&file.path)
-            .map_err(|error| source_error(format!("cannot read {from}: {error}")))?;
-        self.ensure_no_archive_options(from)?;
-        let to_revision = self.to_revision;
-        if !is_backup {
-            let checksum = match (self.skip_hash_check, self.is_read_only) {
-                (true, _) => ChecksumPolicy::Skipped,
-                (false, true) => ChecksumPolicy::Optional,
-                (false, false) => ChecksumPolicy::Required,
-            };
-            return Ok(Source::Etcd { file, to_revision, checksum, keeps_history: self.keep_revisions });
-        }
-
-        self.ensure_not_keeping_revisions(from)?;
-        let header = kvorum_backup_format::read_header(&file.path).map_err(source_error)?;
-        let oldest = header.compacted.max(OLDEST_REVISION);
-        let newest = header.revision;
-        match to_revision {
-            Some(revision) if !(oldest..=newest).contains(&revision) => {
-                let available = format!("{from} has revisions from {oldest} to {newest}");
-                Err(source_error(format!("cannot restore revision {revision}: {available}")))
-            }
-            Some(_) | None => Ok(Source::Backup { file, header, to_revision }),
-        }
+/// Rejects `--keep-revisions` for anything but an etcd snapshot: clients remember later revisions, and
+/// there is no cluster to mirror them from.
+fn ensure_not_keeping_revisions(spec: &SourceSpec, from: &str) -> Result<(), RecoveryError> {
+    if !spec.keep_revisions {
+        return Ok(());
     }
+    let message = format!("{from} is not an etcd snapshot, and --keep-revisions works only with those");
+    Err(source_error(message).hint("omit it, or specify a snapshot saved by `kvorum migrate --save`"))
+}
 
-    /// Rejects `--keep-revisions` for anything but an etcd snapshot: clients remember later revisions, and
-    /// there is no cluster to mirror them from.
-    fn ensure_not_keeping_revisions(&self, from: &str) -> Result<(), Failure> {
-        if !self.keep_revisions {
-            return Ok(());
-        }
-        let message = format!("{from} is not an etcd snapshot, and --keep-revisions works only with those");
-        Err(source_error(message).hint("omit it, or specify a snapshot saved by `kvorum migrate --save`"))
-    }
-
-    /// Rejects archive-only options for a single file.
-    fn ensure_no_archive_options(&self, file: &str) -> Result<(), Failure> {
-        if self.at.is_some() {
-            let message = format!("{file} is a single file and does not support point-in-time recovery");
-            let hint = "specify a revision instead of a time (`restore` takes --to-revision; `kvorum backup \
+/// Rejects archive-only options for a single file.
+fn ensure_no_archive_options(spec: &SourceSpec, file: &str) -> Result<(), RecoveryError> {
+    if matches!(spec.until, Until::Time(_)) {
+        let message = format!("{file} is a single file and does not support point-in-time recovery");
+        let hint = "specify a revision instead of a time (`restore` takes --to-revision; `kvorum backup \
                         list` shows each backup's), or use the archive at the nodes' --archive-url, which \
                         can be restored to any time";
-            return Err(source_error(message).hint(hint));
-        }
-        if self.cluster.is_some() || self.key_file.is_some() {
-            let message = format!("{file} is a single file, and --cluster and --key-file are for archives");
-            return Err(source_error(message).hint("omit them, or specify an archive"));
-        }
-        Ok(())
+        return Err(source_error(message).hint(hint));
     }
+    if spec.cluster.is_some() || spec.key_file.is_some() {
+        let message = format!("{file} is a single file, and --cluster and --key-file are for archives");
+        return Err(source_error(message).hint("omit them, or specify an archive"));
+    }
+    Ok(())
 }
 
 /// An identified source.
@@ -137,15 +90,18 @@ pub(super) enum Source {
 }
 
 /// Metadata about the source of a restored state.
-pub(super) enum Origin {
+pub enum Origin {
+    /// A backup file.
     Backup(Header),
+    /// An etcd snapshot.
     Etcd(ImportSummary),
+    /// An archive.
     Archive(Replay),
 }
 
 impl Origin {
     /// Returns the latest revision in the source.
-    pub(super) fn newest(&self) -> i64 {
+    pub fn newest(&self) -> i64 {
         match self {
             Self::Backup(header) => header.revision,
             Self::Etcd(summary) => summary.last_revision,
@@ -154,7 +110,7 @@ impl Origin {
     }
 
     /// Returns the source's cluster id (for an archive, its timeline name), or `None` for an etcd snapshot.
-    pub(super) fn cluster_id(&self) -> Option<&str> {
+    pub fn cluster_id(&self) -> Option<&str> {
         match self {
             Self::Backup(header) => Some(&header.cluster_id),
             Self::Etcd(_) => None,
@@ -163,12 +119,12 @@ impl Origin {
     }
 
     /// Returns whether the source may have more data at its end that cannot be read.
-    pub(super) fn is_truncated(&self) -> bool {
+    pub fn is_truncated(&self) -> bool {
         self.replayed().is_some_and(|made| made.end_error.is_some())
     }
 
     /// Returns the replay result, if the source is an archive.
-    pub(super) fn replayed(&self) -> Option<&Replayed> {
+    pub fn replayed(&self) -> Option<&Replayed> {
         if let Self::Archive(replay) = self { Some(&replay.replayed) } else { None }
     }
 
@@ -182,7 +138,7 @@ impl Origin {
     }
 
     /// Returns a time by which the restored `revision` had been reached, if known.
-    pub(super) fn time_ms(&self, revision: i64) -> Option<u64> {
+    pub fn time_ms(&self, revision: i64) -> Option<u64> {
         match self {
             Self::Backup(header) => (header.revision == revision).then_some(header.created_ms),
             Self::Etcd(_) => None,
@@ -213,7 +169,12 @@ pub(super) struct RestoredState {
 
 impl Source {
     /// Builds the state in the new directory `dir`. If `verify` is set, also verifies its hash chain.
-    pub(super) fn stage(&self, dir: &Path, verify: bool) -> Result<RestoredState, Failure> {
+    pub(super) fn stage(
+        &self,
+        dir: &Path,
+        verify: bool,
+        progress: Progress<'_>,
+    ) -> Result<RestoredState, RecoveryError> {
         create_dir(dir)?;
         let (origin, wanted, mut store) = match self {
             Self::Backup { file, header, to_revision } => {
@@ -233,7 +194,7 @@ impl Source {
                 (Origin::Etcd(summary), *to_revision, Store::open(dir, &ENGINE_OPTIONS)?)
             }
             Self::Archive(archived) => {
-                let (replay, store) = archived.replay(dir)?;
+                let (replay, store) = archived.replay(dir, progress)?;
                 (Origin::Archive(replay), None, store)
             }
         };
@@ -263,7 +224,7 @@ impl Source {
     }
 
     /// Rejects a state that does not match its header, or that this release cannot run.
-    fn check(&self, store: &Store, origin: &Origin) -> Result<(), Failure> {
+    fn check(&self, store: &Store, origin: &Origin) -> Result<(), RecoveryError> {
         let level = store.feature_level();
         if level > FEATURE_LEVEL {
             let known = format!("this release supports up to {FEATURE_LEVEL}");

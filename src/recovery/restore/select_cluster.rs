@@ -11,13 +11,13 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-use kvorum::store::replay::{self, Until};
 use kvorum_archive::{Archive, Position, Target};
 use kvorum_units::format_time;
 use kvorum_units::pluralize;
 
-use super::report::{Failure, source_error};
-use super::source::SourceArgs;
+use super::spec::SourceSpec;
+use crate::recovery::error::{RecoveryError, source_error};
+use crate::store::replay::{self, Until};
 
 /// Hint for an unreadable archive, which may not be the one wanted.
 const SELECT_CLUSTER_HINT: &str =
@@ -38,9 +38,9 @@ struct Candidate {
 /// Selects the archive to restore from.
 pub(super) async fn select_cluster(
     target: &Target,
-    args: &SourceArgs,
+    args: &SourceSpec,
     until: Until,
-) -> Result<Archive, Failure> {
+) -> Result<Archive, RecoveryError> {
     let location = target.location();
     let clusters = target.clusters().await.map_err(source_error)?;
     let Some(first) = clusters.first() else {
@@ -173,7 +173,7 @@ fn covering<'a>(lineage: &[&'a Candidate], until: Until) -> Option<&'a Candidate
 
 impl Candidate {
     /// Reads an archive's extent; `None` if it is still empty.
-    async fn load(archive: Archive) -> Result<Option<Self>, Failure> {
+    async fn load(archive: Archive) -> Result<Option<Self>, RecoveryError> {
         let failed = |error| source_error(error).hint(SELECT_CLUSTER_HINT);
         let begin = archive.earliest_position().await.map_err(failed)?;
         // Tolerate a corrupt end, since the operator may want a different cluster.
@@ -265,7 +265,7 @@ impl Candidate {
 }
 
 /// Builds the error that asks the operator to choose, listing the candidates and a command to inspect one.
-async fn ambiguity_error(all: &[Candidate], args: &SourceArgs, location: &str) -> Failure {
+async fn ambiguity_error(all: &[Candidate], args: &SourceSpec, location: &str) -> RecoveryError {
     let mut message = format!("{location} has several clusters, and none was selected:");
     for candidate in all {
         let _ = write!(message, "\n  {}", candidate.describe().await);

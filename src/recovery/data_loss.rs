@@ -10,19 +10,20 @@
 
 use std::collections::BTreeSet;
 
-use kvorum::LogId;
-use kvorum::store::data_dir::DataDir;
-use kvorum::store::health::repair_marker::{RepairMarker, Stage};
-use kvorum::store::repair::inspect::DataDirReport;
 use kvorum_core::NodeId;
 use kvorum_core::error::StorageError;
+
+use crate::LogId;
+use crate::store::data_dir::DataDir;
+use crate::store::health::repair_marker::{RepairMarker, Stage};
+use crate::store::repair::inspect::DataDirReport;
 
 /// A data directory and what was read from it.
 pub(super) type Directory<'a> = (&'a DataDir, &'a DataDirReport);
 
 /// Why acknowledged writes may be missing from the chosen directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Risk {
+pub enum Risk {
     /// Nodes without a witness could have formed a quorum.
     MissingQuorum,
     /// The directories prove that some of them are older copies.

@@ -3,19 +3,21 @@
 use std::fs;
 use std::path::Path;
 
-use kvorum::store::data_dir::create_dir;
-use kvorum::store::replay::{self, ReplayError, Replayed, Until, UntimedInterval};
 use kvorum_archive::{Archive, Key, Position, Target, Window};
 use kvorum_core::error::StorageError;
 use kvorum_mvcc::Store;
 use kvorum_units::{format_elapsed, format_time};
 use tokio::runtime::Runtime;
 
-use super::ENGINE_OPTIONS;
-use super::progress::Progress;
-use super::report::{Failure, source_error};
 use super::select_cluster;
-use super::source::SourceArgs;
+use super::spec::SourceSpec;
+use crate::backups::etcd_import::ENGINE_OPTIONS;
+use crate::recovery::error::{RecoveryError, source_error};
+use crate::store::data_dir::create_dir;
+use crate::store::replay::{self, ReplayError, Replayed, Until, UntimedInterval};
+
+/// Receives the bytes that have been read from an archive, and their total.
+pub type Progress<'a> = &'a (dyn Fn(u64, u64) + Send + Sync);
 
 /// One cluster's archive and the point in time to restore.
 #[derive(derive_more::Display)]
@@ -30,8 +32,9 @@ pub(super) struct ArchiveSource {
 }
 
 /// A state restored from an archive.
-pub(super) struct Replay {
-    pub(super) replayed: Replayed,
+pub struct Replay {
+    /// What the replay has read and reached.
+    pub replayed: Replayed,
     /// Errors for the unusable objects that the restore worked around.
     pub(super) skipped: Vec<String>,
     /// The requested time, if the target is one.
@@ -78,16 +81,13 @@ impl Replay {
 }
 
 impl ArchiveSource {
-    /// Opens the archive at `location` that `args` selects.
-    pub(super) fn open(location: &str, args: &SourceArgs) -> Result<Self, Failure> {
+    /// Opens the archive that `args` selects.
+    pub(super) fn open(args: &SourceSpec) -> Result<Self, RecoveryError> {
+        let location = &args.from;
         let key = args.key_file.as_deref().map(Key::read).transpose();
-        let key = key.map_err(|error| Failure::new("key_file", error))?;
+        let key = key.map_err(|error| RecoveryError::new("key_file", error))?;
         let key = key.map(|key| key.unencrypted_until(args.unencrypted_until));
-        let until = match (args.at, args.to_revision) {
-            (Some(time_ms), _) => Until::Time(time_ms),
-            (None, Some(revision)) => Until::Revision(revision),
-            (None, None) => Until::Newest,
-        };
+        let until = args.until;
         let runtime = Runtime::new().map_err(source_error)?;
         let archive = runtime.block_on(async {
             let target = Target::open(location, key).map_err(source_error)?;
@@ -95,7 +95,7 @@ impl ArchiveSource {
         })?;
         Ok(Self {
             archive,
-            location: location.to_owned(),
+            location: location.clone(),
             until,
             unencrypted_until_ms: args.unencrypted_until,
             runtime,
@@ -103,11 +103,13 @@ impl ArchiveSource {
     }
 
     /// Restores the state into the empty directory `dir`, and opens it.
-    pub(super) fn replay(&self, dir: &Path) -> Result<(Replay, Store), Failure> {
-        let progress = Progress::new("replaying the archive");
-        let on_progress = |read, total| progress.show(read, total);
+    pub(super) fn replay(
+        &self,
+        dir: &Path,
+        progress: Progress<'_>,
+    ) -> Result<(Replay, Store), RecoveryError> {
         let replaying =
-            replay::replay_with_fallback(&self.archive, self.until, dir, &ENGINE_OPTIONS, &on_progress);
+            replay::replay_with_fallback(&self.archive, self.until, dir, &ENGINE_OPTIONS, progress);
         let (replayed, store, skipped) =
             self.runtime.block_on(replaying).map_err(|error| with_hint(&error))?;
         let requested_ms = match self.until {
@@ -158,7 +160,7 @@ fn describe_untimed(interval: UntimedInterval, revision: i64) -> String {
 }
 
 /// Converts a replay error into a failure with a hint.
-fn with_hint(error: &ReplayError) -> Failure {
+fn with_hint(error: &ReplayError) -> RecoveryError {
     let hint = match error {
         ReplayError::OutOfRange { windows, .. } if !windows.is_empty() => {
             format!("{}; by default the latest state is restored", describe_windows(windows))

@@ -10,12 +10,10 @@ use kvorum_core::NodeId;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::StartError;
-use super::tls::NodeTls;
 use crate::members::peers::handshake::send_handshake;
-use crate::openraft_network::Transport;
 use crate::openraft_network::transport::{ANY_NODE, HANDSHAKE_TIMEOUT, PeerError};
 use crate::openraft_network::wire::Encoding;
+use crate::openraft_network::{PeerHttpClient, Transport};
 use crate::store::data_dir::DataDir;
 use crate::store::data_dir::membership_cache::CachedMembership;
 
@@ -28,17 +26,14 @@ pub struct RunningQuorum {
     pub is_certain: bool,
 }
 
-/// Contacts the voters of `membership`, or of a newer one that they or the listed peers report, with the credentials in `config`. Returns
+/// Contacts the voters of `membership`, or of a newer one that they or the listed peers report, through `client`. Returns
 /// those that can vote in the cluster of `data`, if they are a quorum.
-///
-/// # Errors
-/// [`StartError::Config`] if the certificates or the secret cannot be loaded.
 pub async fn running_quorum(
     config: &Config,
+    client: PeerHttpClient,
     data: &Arc<DataDir>,
     mut membership: CachedMembership,
-) -> Result<Option<RunningQuorum>, StartError> {
-    let client = NodeTls::load(config, data.root())?.peer_client(config);
+) -> Option<RunningQuorum> {
     let transport = &Transport::new(client, Arc::clone(data), Encoding::Json).with_urls_from(config);
     let cluster = data.cluster_state().map(|it| it.cluster_id.to_string());
 
@@ -90,7 +85,7 @@ pub async fn running_quorum(
         if membership.index == known {
             voters.retain(|id| membership.is_voter(*id));
             let is_certain = membership.is_quorum(&certain);
-            return Ok(membership.is_quorum(&voters).then_some(RunningQuorum { voters, is_certain }));
+            return membership.is_quorum(&voters).then_some(RunningQuorum { voters, is_certain });
         }
     }
 }
