@@ -32,6 +32,8 @@ pub mod service;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 pub mod store;
+#[cfg(not(feature = "simulation"))]
+pub mod takeover;
 mod tasks;
 pub mod watch;
 

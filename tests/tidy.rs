@@ -18,7 +18,7 @@ const WIRING: [&str; 2] = ["lib", "node"];
 
 /// What each remaining module may import besides the base modules. A row never imports a row above it, which
 /// `layers_only_import_downwards` enforces.
-const LAYERS: [(&str, &[&str]); 16] = [
+const LAYERS: [(&str, &[&str]); 17] = [
     ("network", &["service", "watch"]),
     ("etcd_api", &["service", "watch"]),
     (
@@ -55,6 +55,7 @@ const LAYERS: [(&str, &[&str]); 16] = [
         "integrity",
         &["backups", "members", "consensus", "context", "watch", "openraft_network", "store", "mvcc"],
     ),
+    ("takeover", &["recovery", "backups", "members", "context", "openraft_network", "store", "mvcc"]),
     ("recovery", &["backups", "members", "openraft_network", "store", "mvcc", "engine"]),
     ("backups", &["members", "consensus", "context", "store", "mvcc", "engine"]),
     ("leases", &["consensus", "context", "openraft_network", "store"]),
@@ -158,8 +159,9 @@ const RUST_DIRS: [&str; 4] = ["src", "crates", "testing", "tests"];
 const OWN_WORKSPACES: [&str; 2] = ["testing/fuzz", "testing/simulation"];
 
 /// Directories whose files must not import each other cyclically.
-const ACYCLIC_DIRS: [&str; 9] = [
+const ACYCLIC_DIRS: [&str; 10] = [
     "src/store",
+    "src/takeover",
     "src/recovery",
     "src/service",
     "src/consensus",

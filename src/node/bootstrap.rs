@@ -10,9 +10,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kvorum_config::{
-    ClientListener, Config, ETCD_CLUSTER_VERSION, EtcdNode, InitialCluster, JoinAs, ListenAddr, TlsIdentity,
+    ClientListener, Config, ETCD_CLUSTER_VERSION, EtcdNode, JoinAs, ListenAddr, TlsIdentity,
 };
-use kvorum_core::throttle::Throttle;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -21,15 +20,11 @@ use crate::consensus::Consensus;
 use crate::context::with_port;
 use crate::members::Members;
 use crate::members::bootstrap::discovery::DiscoveryResult;
-use crate::members::bootstrap::takeover::Step;
+use crate::members::bootstrap::{ROUND_INTERVAL, blocker_throttle};
 use crate::members::state::NodeState;
-use crate::store::data_dir::{DataDir, IMPORTED, LogPosition};
+use crate::takeover::rounds::{advance_takeover, complete_takeover, retire_etcd_files};
 use crate::tasks::housekeeping;
 
-/// Interval between discovery rounds.
-const ROUND_INTERVAL: Duration = Duration::from_millis(200);
-/// Interval at which a takeover checks for the first committed entry.
-const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Backoff after a cluster has rejected the join request.
 const JOIN_BACKOFF: Duration = Duration::from_secs(1);
 /// How long client requests wait for missing nodes instead of failing. Nodes started together do not come up
@@ -40,9 +35,6 @@ const STARTUP_GRACE: Duration = Duration::from_secs(2);
 const QUIET_PERIOD: Duration = Duration::from_secs(3);
 /// Extra allowance for a delayed first vote request.
 const ELECTION_MARGIN: Duration = Duration::from_secs(1);
-/// How long a blocker must persist before it is logged, and the interval between repeats.
-const FIRST_WARNING_DELAY: Duration = Duration::from_secs(5);
-const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a ready node delays its readiness lines, so that the other members can learn its name.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a node must be absent from the membership before it considers itself removed.
@@ -89,71 +81,6 @@ pub(super) fn start(config: &Config, members: &Arc<Members>, runtime: &Handle) -
         }
     });
     restart
-}
-
-/// Runs rounds of the takeover of `cluster`, until one needs a restart.
-async fn advance_takeover(members: &Members, cluster: &InitialCluster) {
-    let files = members.node.data.etcd_files();
-    let mut throttle = blocker_throttle(Instant::now());
-    loop {
-        match members.bootstrap.advance_takeover(cluster).await {
-            Ok(Step::Import | Step::Discard) => return,
-            Ok(Step::LockOut) => tracing::info!(file = %files.lock_out_path().display(), "locked etcd out"),
-            Ok(Step::Bootstrap) => {}
-            Err(blocker) => {
-                let way_back = if files.is_locked_out() {
-                    "etcd is locked out; for the way back, see docs/how-to/take-over-etcd.md"
-                } else {
-                    "etcd's files are unchanged; do not delete them"
-                };
-                let reason = format!("{blocker}. {way_back}");
-                if throttle.try_acquire(Instant::now().into()).is_some() {
-                    tracing::warn!(
-                        code = "takeover_waiting",
-                        reason,
-                        "the takeover of etcd's data is waiting"
-                    );
-                }
-
-                members.consensus.set_bootstrap_blocker(Some(reason));
-                tokio::time::sleep(ROUND_INTERVAL).await;
-            }
-        }
-    }
-}
-
-/// Waits until this node has applied an entry of the new cluster, so that a quorum has the data, and then lets it serve.
-async fn complete_takeover(members: &Members, etcd: &EtcdNode) {
-    let node = &members.node;
-    // The imported state has term 0.
-    let has_committed =
-        || node.state_machine.applied_log_id().is_some_and(|it| LogPosition::from(it).term > 0);
-    while !has_committed() {
-        tokio::time::sleep(COMMIT_POLL_INTERVAL).await;
-    }
-    while let Err(error) = node.data.etcd_files().complete(|| retire_etcd_files(&node.data, etcd)) {
-        tracing::warn!(code = "metadata_write_failed", %error, "failed to record that the takeover is complete; retrying");
-        tokio::time::sleep(WARNING_INTERVAL).await;
-    }
-    members.consensus.set_bootstrap_blocker(None);
-    tracing::info!(revision = node.revision(), "the takeover is complete");
-}
-
-/// Locks etcd out for good, in case an upgrade brings it back, and reports the files that are left of it.
-fn retire_etcd_files(data: &DataDir, etcd: &EtcdNode) {
-    if let Err(error) = data.etcd_files().retire(!etcd.has_bitnami_script) {
-        tracing::warn!(code = "metadata_write_failed", %error, "failed to move etcd's files aside and lock it out for good");
-        return;
-    }
-    let kept = data.root().join(IMPORTED);
-    if kept.exists() {
-        let wal = etcd.wal_dir.as_ref().map_or_default(|dir| format!(" {}/*.wal", dir.display()));
-        let command = format!("rm -r {}{wal}", kept.display());
-        tracing::info!(
-            command,
-            "etcd's files are no longer used; delete them once all members are ready and you have a new snapshot"
-        );
-    }
 }
 
 /// Waits until the node has been removed from its cluster.
@@ -377,16 +304,11 @@ async fn announce_peer(members: &Members) {
     }
 }
 
-/// Returns the throttle for the warning about what has blocked bootstrap from `since` on.
-fn blocker_throttle(since: Instant) -> Throttle {
-    Throttle::new(1, WARNING_INTERVAL).starting_at((since + FIRST_WARNING_DELAY).into())
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
-    use kvorum_config::InitialMember;
+    use kvorum_config::{InitialCluster, InitialMember};
     use kvorum_core::command::MemberAttributes;
 
     use super::*;

@@ -12,8 +12,6 @@
 
 mod bootstrap;
 mod closed_check;
-pub mod etcd_hashes;
-mod file_system;
 mod listeners;
 mod repair;
 pub mod replica;
@@ -22,8 +20,8 @@ mod sd_status;
 mod servers;
 #[cfg(not(feature = "simulation"))]
 mod stall_watchdog;
+mod startup;
 mod startup_probes;
-pub mod takeover;
 mod tls;
 
 use std::net::SocketAddr;
@@ -43,6 +41,7 @@ use self::listeners::Listeners;
 pub use self::replica::StartError;
 use self::replica::{Addrs, Replica, start_replica};
 use self::servers::{Backends, Servers};
+pub use self::startup::Startup;
 use self::startup_probes::StartupProbes;
 pub use self::startup_probes::with_liveness;
 use self::tls::NodeTls;
@@ -56,8 +55,9 @@ use crate::integrity::Integrity;
 use crate::network::HttpOptions;
 use crate::openraft_network::{Inbound, PeerHttpClient};
 use crate::service::Service;
-use crate::store::FatalHook;
 use crate::store::data_dir::{DataDir, LockedDir, claim_restored};
+use crate::store::{FatalHook, file_system};
+use crate::takeover;
 use crate::tasks::housekeeping;
 
 /// Timeout for transferring leadership at shutdown.
@@ -230,7 +230,7 @@ pub fn peer_client(config: &Config) -> Result<PeerHttpClient, StartError> {
 
 /// Locks the data directory, after importing etcd's data into it if that is due.
 fn open_data_dir(config: &Config) -> Result<DataDir, StartError> {
-    takeover::prepare(config)?;
+    takeover::prepare(config, &Startup)?;
     if config.etcd.is_some() {
         // Validation of the etcd flags ensures that no other member starts from such a directory.
         claim_restored(&config.data_dir, config.id)?;

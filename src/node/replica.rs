@@ -63,11 +63,6 @@ pub enum StartError {
         "{0}; free a few hundred megabytes on that disk, or enlarge it. If you cannot, and the other voters are a healthy quorum, start this node with an empty data directory; see docs/how-to/disaster-recovery.md, \"Full disk\""
     )]
     DiskFull(String),
-    /// The file system of a new data directory does not support hard links.
-    #[error(
-        "no hard link can be created in the data directory, so snapshots could fail and the Raft log grow without limit; use a file system with hard links, such as ext4 or XFS ({0})"
-    )]
-    NoSnapshots(StorageError),
     /// An address cannot be bound.
     #[error("failed to listen on {addr}: {error}; is another process using it?")]
     Listen {
@@ -109,9 +104,9 @@ pub enum StartError {
         /// The highest level that this release supports.
         known: u8,
     },
-    /// The data directory of etcd cannot be taken over, for these reasons.
-    #[error("cannot take over etcd's data: {}. etcd's files are unchanged", .0.join(". Also, "))]
-    Takeover(Vec<String>),
+    /// The data directory of etcd cannot be taken over.
+    #[error("{0}")]
+    Takeover(String),
     /// Raft failed to start.
     #[error("failed to start Raft: {0}")]
     Raft(String),

@@ -6,7 +6,7 @@
 //! snapshot.
 //!
 //! The node that imports etcd's data in a takeover does the same with all of its members, and
-//! assigns the cluster id only after they have agreed (`members/bootstrap/takeover.rs`).
+//! assigns the cluster id only after they have agreed (`takeover/proof.rs`).
 //!
 //! The procedure is crash-safe. While the flag is set, each start repeats it with whatever is in the
 //! directory. The flag is cleared, by recording the new cluster, only once state and log are durable. The new

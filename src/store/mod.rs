@@ -11,6 +11,7 @@ pub mod data_dir;
 pub mod disk_space;
 pub(crate) mod entry_batch;
 pub mod event_cache;
+pub mod file_system;
 pub mod generation;
 pub mod health;
 pub mod lease_table;

@@ -8,10 +8,10 @@
 //! The process exits without running C++ static destructors, which would tear down RocksDB while detached
 //! threads still use it.
 
+mod check_takeover;
 mod etcd_flags;
 mod logging;
 mod offline;
-mod takeover;
 mod tcp_gateway;
 
 use std::ffi::OsString;
@@ -24,10 +24,10 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory as _, Parser};
 use kvorum::exit::{exit_immediately, exit_with_signal, reset_signal};
 use kvorum::node::sd_notify::{self, Notification};
-use kvorum::node::{StartError, with_liveness};
+use kvorum::node::{StartError, Startup, with_liveness};
 use kvorum::store::data_dir::DataDirError;
 use kvorum::store::exit_on_failure;
-use kvorum::{Node, start_node};
+use kvorum::{Node, start_node, takeover};
 use kvorum_cli::{ClusterAccess, usage};
 use kvorum_config::{Config, ConfigError, LogFormat, ServeArgs};
 use kvorum_etcd_snapshot::EtcdDir;
@@ -215,7 +215,7 @@ fn run_as_etcd(options: Vec<OsString>) -> ExitCode {
     let mut launch = match etcd_flags::read(options, std::env::vars_os(), &own) {
         Ok(Action::Run(launch)) => *launch,
         Ok(Action::CheckTakeover(launch)) => {
-            return takeover::check(&launch)
+            return check_takeover::check(&launch)
                 .map_or_else(|report| print_error(FAILED, &report), |report| print(&report));
         }
         Ok(Action::Gateway(options)) => return run_gateway(options),
@@ -236,7 +236,9 @@ fn run_as_etcd(options: Vec<OsString>) -> ExitCode {
 
     // The `--log-outputs` files are already open, so they stay readable for log collectors.
     keep_files_private();
-    if let Err(error) = takeover::admit(&mut launch) {
+    if let Some(dir) = &launch.etcd_dir
+        && let Err(error) = takeover::admit(&mut launch.config, dir, launch.forces_new_cluster, &Startup)
+    {
         tracing::error!(code = "start_failed", %error, "failed to start");
         return ExitCode::from(FAILED);
     }

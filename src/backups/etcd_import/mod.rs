@@ -21,7 +21,6 @@
 //! [`build`] writes a complete state, flushed and closed, into the directory that becomes its first generation. On failure the directory is unusable. Before any client is served, the revision must be bumped past all that etcd's clients can have seen, which is far more than [`ImportSummary::last_revision`]: open the state and call `WriteSession::bump_revision`. A cluster that mirrors etcd until cutover has the same revisions and needs no bump. [`ImportSummary`] displays as a short summary, and [`ImportSummary::warnings`] are for the operator.
 
 mod history;
-pub(crate) mod takeover;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt;

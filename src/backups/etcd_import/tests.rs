@@ -493,7 +493,7 @@ fn takeover_scan_refuses_only_current_keys_without_their_lease_in_either_order()
     model.delete("deleted");
     let dir = tempfile::tempdir().unwrap();
     for is_running in [false, true] {
-        let report = takeover::scan(&model.save(&dir, 0), is_running).unwrap();
+        let report = crate::takeover::import::scan(&model.save(&dir, 0), is_running).unwrap();
         assert!((25_000..26_000).contains(&report.state_bytes), "{report:?}");
         let [refusal] = &report.refusals[..] else { panic!("{report:?}") };
         assert!(refusal.contains(r#""orphan" has a lease that does not exist (such keys: 1)"#), "{refusal}");

@@ -14,8 +14,8 @@ use futures_util::future::join_all;
 use kvorum_core::NodeId;
 
 use super::Bootstrap;
-use super::takeover_advice::empty_member_advice;
 use crate::members::peers::handshake::HandshakeResponse;
+use crate::members::peers::takeover_status::empty_member_advice;
 use crate::openraft_network::transport::{ANY_NODE, PeerError};
 use crate::store::data_dir::ClusterId;
 

@@ -6,12 +6,13 @@
 use std::sync::atomic::Ordering;
 
 use kvorum_api::ErrorCode;
-use kvorum_config::{EtcdPosition, JoinAs};
+use kvorum_config::JoinAs;
 use kvorum_core::NodeId;
 use kvorum_core::error::Error;
 use serde::{Deserialize, Serialize};
 
 use super::Peers;
+pub use super::takeover_status::TakeoverStatus;
 use crate::LogId;
 use crate::context::is_loopback;
 use crate::deadline::millis;
@@ -132,19 +133,6 @@ impl HandshakeResponse {
                 .expect("it serializes to JSON"),
         )
     }
-}
-
-/// A node's progress in taking over etcd's data.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TakeoverStatus {
-    /// The position of etcd's data, which cannot change during this incarnation.
-    pub position: EtcdPosition,
-    /// The size of the state in bytes, from the import until its cluster is bootstrapped.
-    pub imported_bytes: Option<u64>,
-    /// Free disk space beyond the reserve, in bytes.
-    pub available_bytes: u64,
-    /// Whether etcd can no longer start on the node's data directory.
-    pub is_locked_out: bool,
 }
 
 /// The source of a restored or recovered cluster.

@@ -5,6 +5,7 @@ pub mod handshake;
 pub(super) mod progress;
 pub(super) mod quorum;
 pub(crate) mod status;
+pub(crate) mod takeover_status;
 
 mod client_addrs;
 mod poll;

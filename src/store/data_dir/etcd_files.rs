@@ -1,4 +1,4 @@
-//! The files in etcd's data directory during and after a takeover (`members/bootstrap/takeover.rs`).
+//! The files in etcd's data directory during and after a takeover (`takeover/proof.rs`).
 //!
 //! ```text
 //! member/kvorum/TAKEOVER         identifies etcd's data; while it exists, the node has served nothing

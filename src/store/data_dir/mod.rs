@@ -133,6 +133,11 @@ pub enum DataDirError {
         /// The effective user ID of the process.
         uid: u32,
     },
+    /// The file system of a new data directory does not support hard links.
+    #[error(
+        "no hard link can be created in the data directory, so snapshots could fail and the Raft log grow without limit; use a file system with hard links, such as ext4 or XFS ({0})"
+    )]
+    NoSnapshots(StorageError),
     /// The identity file cannot be read or parsed.
     #[error(
         "cannot parse {} ({reason}); move this node's data directory aside and start with an empty one", path.display()

@@ -14,9 +14,10 @@ mod runtime;
 mod tests;
 mod unfence;
 
-use kvorum::node::takeover;
+use kvorum::node::Startup;
 use kvorum::recovery::{self};
 use kvorum::store::data_dir::{DataDir, DataDirError};
+use kvorum::takeover;
 use kvorum_config::Config;
 
 use self::report::{FAILED, USAGE, report, report_error};
@@ -63,7 +64,7 @@ pub(crate) fn unfence(args: &UnfenceArgs) -> u8 {
 /// # Errors
 /// A message with the cause and what to do.
 pub(crate) fn force_new_cluster(config: &Config) -> Result<(), String> {
-    takeover::prepare(config).map_err(|error| error.to_string())?;
+    takeover::prepare(config, &Startup).map_err(|error| error.to_string())?;
     // Find the log first. The recovery handles or reports any other problem.
     if let Some(wal_dir) = config.etcd.as_ref().and_then(|etcd| etcd.wal_dir.as_deref())
         && let Err(DataDirError::WalDir(error)) =

@@ -8,8 +8,7 @@ use std::path::Path;
 
 use kvorum_core::error::StorageError;
 
-use super::StartError;
-use crate::store::data_dir::{DataDir, remove_dir};
+use crate::store::data_dir::{DataDir, DataDirError, remove_dir};
 use crate::store::repair::set_aside;
 
 /// The scratch directory, in the data directory.
@@ -18,8 +17,8 @@ const PROBE_DIR: &str = "checkpoint-probe";
 /// Checks the file system of `data`. A node that has data only logs a warning, because its cluster may need it.
 ///
 /// # Errors
-/// [`StartError::NoSnapshots`] if `data` is new, and no hard link can be created in it.
-pub(super) fn check(data: &DataDir) -> Result<(), StartError> {
+/// [`DataDirError::NoSnapshots`] if `data` is new, and no hard link can be created in it.
+pub fn check(data: &DataDir) -> Result<(), DataDirError> {
     let dir = data.root().join(PROBE_DIR);
     let probed = remove_dir(&dir).and_then(|()| create_link(&dir));
     // The next start removes what is left.
@@ -29,7 +28,7 @@ pub(super) fn check(data: &DataDir) -> Result<(), StartError> {
         return Ok(());
     }
     if set_aside::is_empty(data) && data.cluster_state().is_none() {
-        return Err(StartError::NoSnapshots(error));
+        return Err(DataDirError::NoSnapshots(error));
     }
     tracing::warn!(
         code = "snapshots_unsupported",
@@ -60,7 +59,7 @@ mod tests {
         // A file in the place of its directory makes the probe fail.
         fs::write(data.root().join(PROBE_DIR), []).unwrap();
         for _ in 0..2 {
-            assert!(matches!(check(&data), Err(StartError::NoSnapshots(_))));
+            assert!(matches!(check(&data), Err(DataDirError::NoSnapshots(_))));
         }
         fs::write(data.log().join("CURRENT"), []).unwrap();
         check(&data).unwrap();

@@ -16,8 +16,8 @@ use kvorum_etcd_snapshot as etcd;
 use kvorum_mvcc::{EngineOptions, Store};
 use twox_hash::XxHash3_64;
 
-use super::{ChecksumPolicy, ENGINE_OPTIONS, build};
 use crate::backups::etcd_auth;
+use crate::backups::etcd_import::{ChecksumPolicy, ENGINE_OPTIONS, build};
 use crate::recovery::leases::retire_leases;
 use crate::store::data_dir::{DataDir, clear_dir, create_dir, force_new_cluster_at_start, sync_dir};
 use crate::store::generation::{complete_state, initial_store_dir};
@@ -138,7 +138,7 @@ fn show_key(key: &[u8]) -> String {
 ///
 /// # Errors
 /// A message with the cause and what to do. The partial state is deleted.
-pub(crate) fn import(data: &DataDir, database: &Path, is_restored: bool, memory: u64) -> Result<(), String> {
+pub(super) fn import(data: &DataDir, database: &Path, is_restored: bool, memory: u64) -> Result<(), String> {
     tracing::info!(database = %database.display(), "importing etcd's database");
     let buffer_bytes = (ENGINE_OPTIONS.write_buffer_bytes as u64).min(memory / MEMORY_DIVISOR) as usize;
     let options = EngineOptions::new(buffer_bytes, buffer_bytes);

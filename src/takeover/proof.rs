@@ -1,4 +1,4 @@
-//! Takeover: the members of a stopped or freshly restored etcd cluster bootstrap a cluster from its data.
+//! One round of a takeover: the proof that a database is complete, and the step that follows from it.
 //!
 //! In each round, a node collects the handshakes of **all** members, and derives its next step from them alone:
 //!
@@ -15,21 +15,24 @@
 //! that reported the position. An import or a grant that a round finds stale is discarded.
 
 use std::cmp::Reverse;
+use std::sync::OnceLock;
 
 use futures_util::future::join_all;
 use kvorum_config::{EtcdPosition, InitialCluster, InitialMember};
 use kvorum_core::NodeId;
 use kvorum_core::error::Error;
 
-use super::Bootstrap;
-use super::takeover_advice::{REMOVAL_ADVICE, RESTORE_ADVICE, empty_member_advice};
+use crate::context::NodeContext;
+use crate::members::Members;
+use crate::members::peers::Peers;
 use crate::members::peers::handshake::{HandshakeResponse, TakeoverStatus};
+use crate::members::peers::takeover_status::{REMOVAL_ADVICE, RESTORE_ADVICE, empty_member_advice};
 use crate::openraft_network::transport::{ANY_NODE, PeerError};
 use crate::store::data_dir::ClusterId;
 
 /// What a node does next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(super) enum Step {
     /// Import its database, which takes a restart.
     Import,
     /// Discard its stale import or join grant, which takes a restart.
@@ -74,12 +77,24 @@ impl Participant {
     }
 }
 
-impl Bootstrap {
+/// This node's part in a takeover.
+pub(super) struct Takeover<'a> {
+    node: &'a NodeContext,
+    peers: &'a Peers,
+    /// The id of the cluster that this node has started to bootstrap.
+    cluster_id: OnceLock<ClusterId>,
+}
+
+impl<'a> Takeover<'a> {
+    pub(super) fn new(members: &'a Members) -> Self {
+        Self { node: &members.node, peers: &members.peers, cluster_id: OnceLock::new() }
+    }
+
     /// Runs one round of the takeover of `cluster`, and returns the step that it has taken or prepared.
     ///
     /// # Errors
     /// A message that says what this node waits for, and what to do.
-    pub(crate) async fn advance_takeover(&self, cluster: &InitialCluster) -> Result<Step, String> {
+    pub(super) async fn advance(&self, cluster: &InitialCluster) -> Result<Step, String> {
         let all = self.participants(cluster).await?;
         let own = all.iter().find(|it| it.id() == self.node.id()).ok_or("this node is not a member")?;
         let step = next_step(own, &all)?;
@@ -131,7 +146,7 @@ impl Bootstrap {
 
 /// Returns whether node `id`, whose data is at `position`, is the source if the takeover of `cluster` succeeds at all. It can
 /// then import without asking the others.
-pub(crate) fn is_known_source(cluster: &InitialCluster, id: NodeId, position: EtcdPosition) -> bool {
+pub(super) fn is_known_source(cluster: &InitialCluster, id: NodeId, position: EtcdPosition) -> bool {
     let all_tie = cluster.members.len() == 1 || position.restored_digest.is_some();
     all_tie && cluster.members.keys().next() == Some(&id) && position.last_change <= position.applied_index
 }

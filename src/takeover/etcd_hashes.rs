@@ -13,12 +13,10 @@ use futures_util::future::join_all;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::header::CONTENT_TYPE;
 use hyper::{Request, StatusCode};
-use kvorum_config::Config;
 use kvorum_etcd_snapshot::{EtcdDir, Member};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::tls::etcd_peer_client;
 use crate::openraft_network::PeerHttpClient;
 use crate::openraft_network::transport::{Purpose, full_body};
 
@@ -37,7 +35,7 @@ const FUTURE_REVISION: &str = "required revision is a future revision";
 
 /// The result of comparing the members' hashes.
 #[derive(Debug, PartialEq, Eq)]
-pub enum HashComparison {
+pub(super) enum HashComparison {
     /// All members have the same keys and history.
     Equal {
         /// The revision up to which they were compared.
@@ -70,12 +68,8 @@ struct ResponseHeader {
 /// A member's name, and its hash or why there is none.
 type MemberHash<'a> = (&'a str, Result<HashResponse, String>);
 
-/// Compares the hashes of the members in `dir`, with the peer certificate in `config`. Writes nothing.
-pub async fn compare_hashes(config: &Config, dir: &EtcdDir) -> HashComparison {
-    let client = match etcd_peer_client(config) {
-        Ok(client) => client,
-        Err(reason) => return HashComparison::Incomplete(reason),
-    };
+/// Compares the hashes of the members in `dir`, through `client`. Writes nothing.
+pub(super) async fn compare_hashes(client: PeerHttpClient, dir: &EtcdDir) -> HashComparison {
     let cluster = EtcdPeers { client, cluster_id: dir.cluster_id };
     compare_members(&dir.members, &async |member, revision| cluster.hash(member, revision).await).await
 }

@@ -2,33 +2,36 @@
 
 use std::os::unix::fs::MetadataExt as _;
 
-use kvorum::node::etcd_hashes::{HashComparison, compare_hashes};
-use kvorum::node::{StartError, takeover, with_liveness};
 use kvorum_config::{Config, ETCD_MEMBER_DIR, etcd_data_dir};
 use kvorum_etcd_snapshot::EtcdDir;
 
-use crate::etcd_flags::Launch;
+use super::etcd_hashes::{HashComparison, compare_hashes};
+use super::{Host, TakeoverError, prepare};
 
-/// Admits etcd's data in `launch`, if there is any, and records its digest if it was just restored. The start of the node
-/// checks the database.
+/// Admits etcd's data in `dir`, and records its digest in `config` if it was just restored. The start of the node checks the
+/// database.
 ///
 /// # Errors
-/// [`StartError::Takeover`] with all reasons against it.
-pub(crate) fn admit(launch: &mut Launch) -> Result<(), StartError> {
-    let Some(dir) = &launch.etcd_dir else { return Ok(()) };
-    let mut refusals = refusals(launch, dir);
+/// [`TakeoverError::Refused`] with all reasons against it.
+pub fn admit(
+    config: &mut Config,
+    dir: &EtcdDir,
+    forces_new_cluster: bool,
+    host: &impl Host,
+) -> Result<(), TakeoverError> {
+    let mut refusals = refusals(config, dir, forces_new_cluster);
     if dir.is_running {
         refusals.push("an etcd is running on it; stop it with SIGTERM".to_owned());
     }
     if !refusals.is_empty() {
-        return Err(StartError::Takeover(refusals));
+        return Err(TakeoverError::Refused(refusals));
     }
     if dir.is_restored {
-        let digest = with_liveness(&launch.config, "reading the restored data", || dir.digest());
+        let digest = host.with_liveness(config, "reading the restored data", || dir.digest());
         let digest = digest.map_err(|error| {
-            StartError::Takeover(vec![format!("{error}; restore the snapshot again, into a new directory")])
+            TakeoverError::Refused(vec![format!("{error}; restore the snapshot again, into a new directory")])
         })?;
-        let cluster = launch.config.etcd.as_mut().and_then(|etcd| etcd.initial_cluster.as_mut());
+        let cluster = config.etcd.as_mut().and_then(|etcd| etcd.initial_cluster.as_mut());
         if let Some(position) = cluster.and_then(|cluster| cluster.etcd_data.as_mut()) {
             position.restored_digest = Some(digest);
         }
@@ -36,34 +39,29 @@ pub(crate) fn admit(launch: &mut Launch) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Runs all checks that need no write, and returns the report.
-///
-/// # Errors
-/// A report of the refusals.
-pub(crate) fn check(launch: &Launch) -> Result<String, String> {
-    let path = etcd_data_dir(&launch.config.data_dir).display();
-    let Some(dir) = &launch.etcd_dir else {
-        return Err(format!(
-            "{path} has no data of etcd that this user can read; pass etcd's flags and environment, and run as its user"
-        ));
-    };
+/// What the checks before a takeover have found.
+#[derive(Debug, Default)]
+pub struct Findings {
+    /// What may prevent it, or make it lose data.
+    pub warnings: Vec<String>,
+    /// What prevents it, each with what to do.
+    pub refusals: Vec<String>,
+    /// The revision at which all members have the same hash, if they were compared and do.
+    pub equal_at: Option<i64>,
+}
 
-    let mut refusals = refusals(launch, dir);
+/// Runs all checks of etcd's data in `dir` that need no write.
+pub fn check(config: &Config, dir: &EtcdDir, forces_new_cluster: bool, host: &impl Host) -> Findings {
+    let mut refusals = refusals(config, dir, forces_new_cluster);
     if !dir.is_restored {
-        refusals.extend(takeover::refusals(&launch.config, dir.is_running));
+        refusals.extend(prepare::refusals(config, host, dir.is_running));
     }
 
-    let mut lines = vec![format!(
-        "{path}: member {:x} of cluster {:x}, at revision {}",
-        dir.member_id, dir.cluster_id, dir.revision
-    )];
-    lines.extend(
-        dir.members.iter().map(|it| format!("member: {:x} {} {}", it.id, it.name, it.peer_urls.join(","))),
-    );
-    lines.extend(launch.notes.iter().map(|note| format!("warning: {note}")));
-    if launch.config.data_dir.is_relative() {
-        lines.push(format!(
-            "warning: the data directory {path} is relative; make --data-dir absolute, because Kvorum would start an empty cluster in another working directory, such as that of its image"
+    let mut warnings = Vec::new();
+    let path = etcd_data_dir(&config.data_dir).display();
+    if config.data_dir.is_relative() {
+        warnings.push(format!(
+            "the data directory {path} is relative; make --data-dir absolute, because Kvorum would start an empty cluster in another working directory, such as that of its image"
         ));
     }
 
@@ -73,51 +71,46 @@ pub(crate) fn check(launch: &Launch) -> Result<String, String> {
         if dir.members.len() == 1 {
             refusals.push(format!("acknowledged writes may be only in the WAL; {advice}"));
         } else {
-            lines.push(format!(
-                "warning: the WAL goes beyond the database; if that is so on most members, {advice}"
-            ));
+            warnings
+                .push(format!("the WAL goes beyond the database; if that is so on most members, {advice}"));
         }
     }
 
     // Compare the members' data now, unless they were restored: then the takeover itself compares it.
+    let mut equal_at = None;
     if dir.members.len() > 1 && !dir.is_restored {
-        match compare_members(&launch.config, dir) {
-            HashComparison::Equal { revision } => {
-                lines.push(format!("All {} members have the same hash at revision {revision}.", dir.members.len()));
-            }
+        match compare_members(config, dir, host) {
+            HashComparison::Equal { revision } => equal_at = Some(revision),
             HashComparison::Different(refusal) => refusals.push(refusal),
-            HashComparison::Ahead(positions) => lines.push(format!(
-                "warning: {positions}. That is harmless if the others only lag, so run the check again. If it persists, a takeover could copy a state that only a minority has; replace the members that differ from the majority in etcd, whether they are ahead or behind"
+            HashComparison::Ahead(positions) => warnings.push(format!(
+                "{positions}. That is harmless if the others only lag, so run the check again. If it persists, a takeover could copy a state that only a minority has; replace the members that differ from the majority in etcd, whether they are ahead or behind"
             )),
-            HashComparison::Incomplete(reason) => lines.push(format!(
-                "warning: the members' data was not compared: {reason}. Run the check again, or compare the hashes from `etcdctl endpoint hashkv --cluster --rev REVISION`, with a recent revision such as {}",
+            HashComparison::Incomplete(reason) => warnings.push(format!(
+                "the members' data was not compared: {reason}. Run the check again, or compare the hashes from `etcdctl endpoint hashkv --cluster --rev REVISION`, with a recent revision such as {}",
                 dir.revision
             )),
         }
     }
 
-    lines.extend(refusals.iter().map(|refusal| format!("refusal: {refusal}")));
-    if !refusals.is_empty() {
-        return Err(lines.join("\n"));
-    }
-    lines.push("Nothing on this member prevents a takeover so far.".to_owned());
-    lines.push(
-        "Not checked: the other members' files, the clients' certificates, hard links, and how etcd will stop.\n"
-            .to_owned(),
-    );
-    Ok(lines.join("\n"))
+    Findings { warnings, refusals, equal_at }
 }
 
 /// Compares the hashes of the members of `dir`, which must all run etcd.
-fn compare_members(config: &Config, dir: &EtcdDir) -> HashComparison {
+fn compare_members(config: &Config, dir: &EtcdDir, host: &impl Host) -> HashComparison {
+    let compare = async {
+        match host.etcd_peer_client(config) {
+            Ok(client) => compare_hashes(client, dir).await,
+            Err(reason) => HashComparison::Incomplete(reason),
+        }
+    };
     match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime.block_on(compare_hashes(config, dir)),
+        Ok(runtime) => runtime.block_on(compare),
         Err(error) => HashComparison::Incomplete(format!("cannot start a runtime: {error}")),
     }
 }
 
 /// Returns what prevents a takeover in the options, the membership and the WAL, each with what to do.
-fn refusals(launch: &Launch, dir: &EtcdDir) -> Vec<String> {
+fn refusals(config: &Config, dir: &EtcdDir, forces_new_cluster: bool) -> Vec<String> {
     let learners = dir.members.iter().filter(|member| member.is_learner);
     let mut refusals: Vec<_> = learners
         .map(|it| {
@@ -131,7 +124,7 @@ fn refusals(launch: &Launch, dir: &EtcdDir) -> Vec<String> {
     if dir.has_v2_keys {
         refusals.push("it has v2 keys, and Kvorum has no v2 API; delete them and their directories, and run etcd once with --snapshot-count=1 so that its files forget them".to_owned());
     }
-    refusals.extend(["snap", "wal"].into_iter().filter_map(|name| layout_refusal(&launch.config, name)));
+    refusals.extend(["snap", "wal"].into_iter().filter_map(|name| layout_refusal(config, name)));
 
     // A restored directory is a copy, and has no cluster to break away from.
     if dir.is_restored {
@@ -146,10 +139,10 @@ fn refusals(launch: &Launch, dir: &EtcdDir) -> Vec<String> {
             member.peer_urls.join(",")
         ));
     }
-    if launch.config.etcd.as_ref().is_some_and(|etcd| etcd.has_bitnami_script) {
+    if config.etcd.as_ref().is_some_and(|etcd| etcd.has_bitnami_script) {
         refusals.push("ETCD_DAEMON_USER is set, and Bitnami's entry script deletes the data when etcd fails; run `etcd` directly, as packaging/bitnami/values.yaml does".to_owned());
     }
-    if launch.forces_new_cluster && dir.members.len() > 1 {
+    if forces_new_cluster && dir.members.len() > 1 {
         refusals.push("--force-new-cluster would abandon the other members and their writes; remove it, or run etcd with it first".to_owned());
     }
     refusals

@@ -1,5 +1,5 @@
 //! The steps of a takeover that precede the start of a node: the checks, and the import. The running node takes the others
-//! (`members/bootstrap/takeover.rs`).
+//! (`rounds.rs`).
 
 use std::path::PathBuf;
 
@@ -7,18 +7,17 @@ use kvorum_config::{Config, EtcdPosition, etcd_data_dir};
 use kvorum_core::error::StorageError;
 use kvorum_etcd_snapshot::EtcdDir;
 
-use super::startup_probes::with_liveness;
-use super::tls::check_certificates;
-use super::{StartError, file_system};
-use crate::backups::etcd_import::takeover::{DatabaseReport, import, scan};
-use crate::members::bootstrap::takeover::is_known_source;
-use crate::store::DiskSpace;
+use super::import::{DatabaseReport, import, scan};
+use super::proof::is_known_source;
+use super::{Host, TakeoverError};
 use crate::store::data_dir::{DataDir, EtcdFiles, clear_dir, move_restored_into};
+use crate::store::{DiskSpace, file_system};
 
 /// How often the database of a running etcd is scanned before a failure counts.
 const LIVE_SCAN_ATTEMPTS: usize = 5;
 
-pub(super) fn database_path(config: &Config) -> PathBuf {
+/// Returns the path of etcd's database.
+pub fn database_path(config: &Config) -> PathBuf {
     EtcdDir::database_path(etcd_data_dir(&config.data_dir))
 }
 
@@ -28,8 +27,8 @@ pub(super) fn database_path(config: &Config) -> PathBuf {
 /// The caller must have locked etcd's database since it read the position in `config`.
 ///
 /// # Errors
-/// [`StartError::Takeover`] if the data cannot be taken over, and another [`StartError`] if the directory is unusable.
-pub fn prepare(config: &Config) -> Result<(), StartError> {
+/// [`TakeoverError::Refused`] if the data cannot be taken over, and another [`TakeoverError`] if the directory is unusable.
+pub fn prepare(config: &Config, host: &impl Host) -> Result<(), TakeoverError> {
     if config.etcd.is_some() {
         move_restored_into(&config.data_dir)?;
     }
@@ -41,7 +40,7 @@ pub fn prepare(config: &Config) -> Result<(), StartError> {
             return Ok(());
         }
         let dir = etcd_data_dir(&config.data_dir).display();
-        return Err(StartError::Takeover(vec![format!(
+        return Err(TakeoverError::Refused(vec![format!(
             "the takeover of {dir} is not complete; start it with `kvorum etcd`, and with etcd's files in place"
         )]));
     };
@@ -60,9 +59,10 @@ pub fn prepare(config: &Config) -> Result<(), StartError> {
         serde_json::json!({ "cluster": cluster.key, "node": config.id, "position": position }).to_string();
     if !files.resume(&fingerprint)? {
         if !is_restored {
-            let refusals = with_liveness(config, "checking etcd's data", || refusals(config, false));
+            let refusals =
+                host.with_liveness(config, "checking etcd's data", || refusals(config, host, false));
             if !refusals.is_empty() {
-                return Err(StartError::Takeover(refusals));
+                return Err(TakeoverError::Refused(refusals));
             }
         }
         files.begin(config.id, &fingerprint)?;
@@ -85,13 +85,14 @@ pub fn prepare(config: &Config) -> Result<(), StartError> {
     // Only the source imports etcd's database. The other members receive its state through Raft.
     file_system::check(&data)?;
     let work = || import(&data, &database_path(config), is_restored, config.storage.host.memory);
-    with_liveness(config, "importing etcd's data", work).map_err(|reason| StartError::Takeover(vec![reason]))
+    host.with_liveness(config, "importing etcd's data", work)
+        .map_err(|reason| TakeoverError::Refused(vec![reason]))
 }
 
 /// Returns what prevents a takeover in the certificates, etcd's database and the disk, each with what to do. It changes
 /// nothing, and also works while etcd `is_running`.
-pub fn refusals(config: &Config, is_running: bool) -> Vec<String> {
-    let mut refusals = check_certificates(config);
+pub(super) fn refusals(config: &Config, host: &impl Host, is_running: bool) -> Vec<String> {
+    let mut refusals = host.certificate_refusals(config);
     let database = database_path(config);
     let retries = if is_running { LIVE_SCAN_ATTEMPTS - 1 } else { 0 };
     let early = (0..retries).find_map(|_| scan(&database, is_running).ok());
