@@ -18,10 +18,9 @@ use twox_hash::XxHash3_64;
 
 use crate::backups::etcd_auth;
 use crate::backups::etcd_import::{ChecksumPolicy, ENGINE_OPTIONS, build};
-use crate::recovery::leases::retire_leases;
-use crate::store::data_dir::{DataDir, clear_dir, create_dir, force_new_cluster_at_start, sync_dir};
+use crate::recovery::seal::{Revisions, Succession, seal};
+use crate::store::data_dir::{DataDir, clear_dir, create_dir};
 use crate::store::generation::{complete_state, initial_store_dir};
-use crate::store::lineage::set_former_archive;
 
 /// The versions of etcd whose files are understood.
 const VERSIONS: [&str; 4] = ["3.4.", "3.5.", "3.6.", "3.7."];
@@ -142,12 +141,13 @@ pub(super) fn import(data: &DataDir, database: &Path, is_restored: bool, memory:
     tracing::info!(database = %database.display(), "importing etcd's database");
     let buffer_bytes = (ENGINE_OPTIONS.write_buffer_bytes as u64).min(memory / MEMORY_DIVISOR) as usize;
     let options = EngineOptions::new(buffer_bytes, buffer_bytes);
-    if let Err(error) = build_state(data, database, is_restored, &options) {
-        // etcd may need the space.
-        let _ = clear_dir(&data.state());
-        return Err(error.to_string());
-    }
-    force_new_cluster_at_start(data.root(), data.node_id()).map_err(|error| error.to_string())
+    build_state(data, database, is_restored, &options).map_err(|error| {
+        // etcd may need the space. A directory that is sealed needs its state.
+        if !DataDir::peek(data.root()).forces_new_cluster {
+            let _ = clear_dir(&data.state());
+        }
+        error.to_string()
+    })
 }
 
 fn build_state(
@@ -159,14 +159,16 @@ fn build_state(
     let store_dir = initial_store_dir(&data.state());
     create_dir(&store_dir)?;
     let summary = build(database, &store_dir, None, ChecksumPolicy::Optional, true, options)?;
-    let store = Store::open(&store_dir, options)?;
-    if is_restored {
-        retire_leases(&store)?;
-    }
-    set_former_archive(&store, "", None)?;
-    store.close()?;
     complete_state(&data.state())?;
-    sync_dir(data.root())?;
+
+    let store = Store::open(&store_dir, options)?;
+    let succession = Succession {
+        former_archive: "",
+        replaced: None,
+        may_lack_writes: is_restored,
+        revisions: Revisions::Kept,
+    };
+    seal(data.root(), data.node_id(), &store, succession)?;
 
     tracing::info!(summary = %summary, "imported etcd's database");
     if summary.keys_expired > 0 {

@@ -12,7 +12,25 @@ use super::atomic_write::{create_subdirs, write_atomically};
 use super::identity::{FORMER_IDENTITY, Identity, force_new_cluster_at_start, read_identity, write_identity};
 use super::{ClusterId, ClusterState, DataDir, DataDirError, LogPosition};
 
+/// What the identity of a data directory says about its cluster.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ClusterStanding {
+    /// Whether the node belongs to a cluster.
+    pub has_cluster: bool,
+    /// Whether it was restored or recovered, and has not formed its new cluster yet.
+    pub forces_new_cluster: bool,
+}
+
 impl DataDir {
+    /// Reads the identity in `root` without locking it. One that is missing or unreadable says nothing; opening the
+    /// directory reports the latter.
+    pub fn peek(root: &Path) -> ClusterStanding {
+        read_identity(&root.join("IDENTITY")).map_or_default(|identity| ClusterStanding {
+            has_cluster: identity.cluster_id.is_some(),
+            forces_new_cluster: identity.force_new_cluster,
+        })
+    }
+
     /// Returns whether the node must force a new cluster from its state, which has no matching log. This ends
     /// once that cluster is [bootstrapped](Self::bootstrap).
     pub fn needs_force_new_cluster(&self) -> bool {

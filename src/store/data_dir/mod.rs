@@ -64,7 +64,7 @@ pub use self::atomic_write::{
     clear_dir, create_dir, missing_dirs, remove_dir, sync_dir, unlinked_file, write_atomically,
 };
 use self::atomic_write::{create_root, create_subdirs, ensure_writable};
-pub use self::cluster_state::claim_restored;
+pub use self::cluster_state::{ClusterStanding, claim_restored};
 pub use self::etcd_files::{EtcdFiles, IMPORTED, LOCK_OUT, TAKEOVER, move_restored_into};
 pub use self::fence::Fence;
 pub use self::identity::{ClusterId, ClusterState, LogPosition, force_new_cluster_at_start};

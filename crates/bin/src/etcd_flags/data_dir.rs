@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use kvorum::store::data_dir::{IMPORTED, LOCK_OUT, RESTORING, TAKEOVER};
+use kvorum::store::data_dir::{DataDir, IMPORTED, LOCK_OUT, RESTORING, TAKEOVER};
 use kvorum_config::{ETCD_MEMBER_DIR, ETCD_NODE_DIR};
 use kvorum_etcd_snapshot::{DirError, EtcdDir};
 
@@ -49,9 +49,9 @@ pub(super) fn inspect(
     }
 
     let current = if is_flat { dir } else { &nested };
-    let identity = read_identity(current);
-    let is_from_backup = identity.force_new_cluster && !current.join("IDENTITY.old").exists();
-    let etcd_dir = read_etcd_dir(dir, current, log, identity.cluster_id.is_some())?;
+    let identity = DataDir::peek(current);
+    let is_from_backup = identity.forces_new_cluster && !current.join("IDENTITY.old").exists();
+    let etcd_dir = read_etcd_dir(dir, current, log, identity.has_cluster)?;
 
     // A node that has run keeps its place, because its log may be a mount point.
     let has_run = is_flat && (!is_from_backup || dir.join("log").exists());
@@ -68,7 +68,7 @@ pub(super) fn inspect(
     Ok(Inspection {
         root: if stays { dir.to_owned() } else { nested },
         has_identity,
-        has_cluster: identity.cluster_id.is_some() || (identity.force_new_cluster && !is_from_backup),
+        has_cluster: identity.has_cluster || (identity.forces_new_cluster && !is_from_backup),
         is_from_backup,
         etcd_dir,
     })
@@ -113,20 +113,6 @@ fn read_etcd_dir(
 
 fn has_entries(dir: &Path) -> bool {
     fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some())
-}
-
-/// The fields of `IDENTITY` that decide what the flags mean.
-#[derive(Default, serde::Deserialize)]
-#[serde(default)]
-struct Identity {
-    cluster_id: Option<String>,
-    force_new_cluster: bool,
-}
-
-fn read_identity(root: &Path) -> Identity {
-    // An unreadable file is reported by the next step.
-    let text = fs::read(root.join("IDENTITY")).unwrap_or_default();
-    serde_json::from_slice(&text).unwrap_or_default()
 }
 
 /// Returns a warning if `dir` has entries that belong to other programs.
