@@ -22,6 +22,8 @@ pub const ETCD_MEMBER_DIR: &str = "member";
 /// The subdirectory of etcd's data directory that is the data directory of a node with etcd's flags. Scripts
 /// written for etcd test for `member`, or delete it.
 pub const ETCD_NODE_DIR: &str = "member/kvorum";
+/// etcd's data directory in Bitnami's image and chart, relative to the root. The chart's volume is its parent.
+pub const BITNAMI_DATA_DIR: &str = "bitnami/etcd/data";
 
 /// Returns the data directory that an operator means by `dir`: its [`ETCD_NODE_DIR`] if the node is there, or
 /// else `dir` itself.

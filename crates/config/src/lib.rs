@@ -41,9 +41,9 @@ pub use archive::ArchiveConfig;
 pub use cluster_wide::UNSET;
 pub use compaction::{CompactionMode, CompactionRetention, HistoryRetention};
 pub use etcd::{
-    ClientListener, ETCD_CLUSTER_VERSION, ETCD_MEMBER_DIR, ETCD_NODE_DIR, ETCD_VERSION, EtcdClientSettings,
-    EtcdNode, EtcdPeerSettings, EtcdPosition, InitialCluster, InitialMember, KeepAlive, ListenAddr,
-    PeerListener, etcd_data_dir, locate_data_dir,
+    BITNAMI_DATA_DIR, ClientListener, ETCD_CLUSTER_VERSION, ETCD_MEMBER_DIR, ETCD_NODE_DIR, ETCD_VERSION,
+    EtcdClientSettings, EtcdNode, EtcdPeerSettings, EtcdPosition, InitialCluster, InitialMember, KeepAlive,
+    ListenAddr, PeerListener, etcd_data_dir, locate_data_dir,
 };
 use file::read_file;
 pub use host::Host;

@@ -9,6 +9,7 @@ use kvorum_config::{ETCD_MEMBER_DIR, ETCD_NODE_DIR};
 use kvorum_etcd_snapshot::{DirError, EtcdDir};
 
 use super::FlagError;
+use super::misplaced_data::{self, has_etcd_files};
 
 /// Entries of `--data-dir` that need no warning.
 const EXPECTED_ENTRIES: [&str; 5] = [ETCD_MEMBER_DIR, LOCK_OUT, "fixtures", "secret", "lost+found"];
@@ -33,7 +34,7 @@ pub(super) struct Inspection {
 /// Inspects `dir`, and adds warnings to `notes`. `log` is `--wal-dir`.
 ///
 /// # Errors
-/// [`FlagError`] if etcd's files are unreadable, or the directory holds the data of two nodes.
+/// [`FlagError`] if etcd's files are unreadable, the directory holds the data of two nodes, or the data is elsewhere.
 pub(super) fn inspect(
     dir: &Path,
     log: Option<&Path>,
@@ -52,6 +53,10 @@ pub(super) fn inspect(
     let identity = DataDir::peek(current);
     let is_from_backup = identity.forces_new_cluster && !current.join("IDENTITY.old").exists();
     let etcd_dir = read_etcd_dir(dir, current, log, identity.has_cluster)?;
+
+    // An identity alone is no data: a start that has failed, or has waited for its peers, leaves one.
+    let has_data = etcd_dir.is_some() || identity.has_cluster || identity.forces_new_cluster;
+    misplaced_data::check(Path::new("/"), dir, has_data, notes)?;
 
     // A node that has run keeps its place, because its log may be a mount point.
     let has_run = is_flat && (!is_from_backup || dir.join("log").exists());
@@ -82,11 +87,10 @@ fn read_etcd_dir(
     has_cluster: bool,
 ) -> Result<Option<EtcdDir>, FlagError> {
     let path = dir.display();
-    let member = dir.join(ETCD_MEMBER_DIR);
     let is_taking_over = root.join(TAKEOVER).exists();
     // The node was interrupted while it moved etcd's files aside.
     let is_taken_over = !is_taking_over && has_cluster && dir.join(LOCK_OUT).is_file();
-    if is_taken_over || !["snap", "wal"].iter().any(|name| has_entries(&member.join(name))) {
+    if is_taken_over || !has_etcd_files(dir) {
         return Ok(None);
     }
 
@@ -109,10 +113,6 @@ fn read_etcd_dir(
         };
         FlagError::failure(format!("cannot take over etcd's data: {error}; {advice}. etcd's files are unchanged"))
     })
-}
-
-fn has_entries(dir: &Path) -> bool {
-    fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some())
 }
 
 /// Returns a warning if `dir` has entries that belong to other programs.

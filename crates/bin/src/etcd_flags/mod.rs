@@ -8,7 +8,7 @@
 //! `flags.rs` has the flag table and value syntax, `config_file.rs` reads the configuration file using `yaml.rs`,
 //! and `settings.rs` interprets the values together, with `limits.rs` and `tls.rs`. `data_dir.rs` inspects etcd
 //! files in the data directory, which take precedence over the options. `srv.rs` looks up the members in DNS.
-//! `bitnami.rs` reads the variables of Bitnami's image.
+//! `misplaced_data.rs` finds data outside that directory. `bitnami.rs` reads the variables of Bitnami's image.
 
 mod bitnami;
 mod config_file;
@@ -18,6 +18,7 @@ mod flags;
 mod gateway;
 mod help;
 mod limits;
+mod misplaced_data;
 mod settings;
 mod srv;
 #[cfg(test)]
