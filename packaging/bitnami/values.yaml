@@ -2,7 +2,8 @@
 # Follow docs/how-to/take-over-etcd.md. For a subchart, nest all of this under `etcd:`.
 #
 # - NEVER RUN `helm rollback` once a pod has logged `locked etcd out`, and never upgrade with --atomic or
-#   --rollback-on-failure. Bitnami's entry script DELETES A MEMBER'S DATA when etcd fails to start.
+#   --rollback-on-failure. etcd then fails to start, and Bitnami's entry script may delete /bitnami/etcd/data.
+#   Kvorum's files survive beside it, but must be put back by hand. DURING THE TAKEOVER, ETCD'S FILES DO NOT.
 # - The root password of `auth.rbac` applies only to a new installation. A takeover keeps etcd's users.
 # - Turn off the cron jobs first (`disasterRecovery`, `defrag`). Scaling needs `etcdctl member`.
 

@@ -55,7 +55,7 @@ use crate::integrity::Integrity;
 use crate::network::HttpOptions;
 use crate::openraft_network::{Inbound, PeerHttpClient};
 use crate::service::Service;
-use crate::store::data_dir::{DataDir, LockedDir, claim_restored};
+use crate::store::data_dir::{DataDir, LockedDir, claim_restored, move_out_of_bitnami_dir};
 use crate::store::{FatalHook, file_system};
 use crate::takeover;
 use crate::tasks::housekeeping;
@@ -237,6 +237,10 @@ fn open_data_dir(config: &Config) -> Result<DataDir, StartError> {
     }
     let wal_dir = config.etcd.as_ref().and_then(|etcd| etcd.wal_dir.as_deref());
     let data = DataDir::open_with_wal_dir(&config.data_dir, config.id, wal_dir)?;
+    // Where the script runs the node itself, its deletions are meant, and each would leave a copy.
+    if config.etcd.as_ref().is_some_and(|etcd| !etcd.has_bitnami_script) {
+        move_out_of_bitnami_dir(data.root())?;
+    }
     if config.takeover().is_some() {
         data.etcd_files().lock_database(&takeover::database_path(config))?;
     }

@@ -1,5 +1,6 @@
 //! Tests nodes started with etcd's flags: each with the same `--initial-cluster`, in any order.
 
+mod bitnami_volume;
 mod relative_dir;
 mod root_password;
 

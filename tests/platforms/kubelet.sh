@@ -163,7 +163,7 @@ take_over_etcd() {
     kubectl config set-context --current --namespace default
     kubectl delete namespace takeover --timeout 3m
     # The released volumes are not used again, and their files occupy memory.
-    for machine in kv{1,2,3}; do on "$machine" sh -c 'rm -rf /var/volumes/*/data'; done
+    for machine in kv{1,2,3}; do on "$machine" sh -c 'rm -rf /var/volumes/*/data /var/volumes/*/kvorum.*'; done
 }
 
 bootstrap() {

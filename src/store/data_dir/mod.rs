@@ -29,7 +29,7 @@
 //! DATA/test-restore/     present during a test restore of the archive
 //! ```
 //!
-//! With etcd's flags, `DATA` is `member/kvorum` in `--data-dir`.
+//! With etcd's flags, `DATA` is `member/kvorum` in `--data-dir`, which may be a symlink (`bitnami.rs`).
 //!
 //! A data directory belongs to one node, and to one cluster for as long as it holds any of that cluster's
 //! data. This module rejects directories that it does not recognize, and never deletes files that it did not
@@ -41,6 +41,7 @@
 
 mod atomic_write;
 mod auth_history;
+mod bitnami;
 mod cluster_state;
 mod etcd_files;
 mod fence;
@@ -64,6 +65,7 @@ pub use self::atomic_write::{
     clear_dir, create_dir, missing_dirs, remove_dir, sync_dir, unlinked_file, write_atomically,
 };
 use self::atomic_write::{create_root, create_subdirs, ensure_writable};
+pub use self::bitnami::{finish_move, move_out_of_bitnami_dir};
 pub use self::cluster_state::{ClusterStanding, claim_restored};
 pub use self::etcd_files::{EtcdFiles, IMPORTED, LOCK_OUT, TAKEOVER, move_restored_into};
 pub use self::fence::Fence;

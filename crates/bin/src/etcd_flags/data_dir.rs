@@ -1,10 +1,10 @@
 //! Inspects `--data-dir`: where the node's files belong, and whether there is data of etcd to take over. Nothing is
-//! modified here.
+//! modified here, except that a link is put in place if a crash has prevented that.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use kvorum::store::data_dir::{DataDir, IMPORTED, LOCK_OUT, RESTORING, TAKEOVER};
+use kvorum::store::data_dir::{DataDir, IMPORTED, LOCK_OUT, RESTORING, TAKEOVER, finish_move};
 use kvorum_config::{ETCD_MEMBER_DIR, ETCD_NODE_DIR};
 use kvorum_etcd_snapshot::{DirError, EtcdDir};
 
@@ -42,6 +42,7 @@ pub(super) fn inspect(
 ) -> Result<Inspection, FlagError> {
     let path = dir.display();
     let nested = dir.join(ETCD_NODE_DIR);
+    check_link(&nested)?;
     let is_flat = dir.join("IDENTITY").exists();
     if is_flat && nested.join("IDENTITY").exists() {
         return Err(FlagError::failure(format!(
@@ -77,6 +78,20 @@ pub(super) fn inspect(
         is_from_backup,
         etcd_dir,
     })
+}
+
+/// Makes sure that a node whose files have moved away from `root` does not pass for an empty one.
+fn check_link(root: &Path) -> Result<(), FlagError> {
+    finish_move(root).map_err(|error| FlagError::failure(error.to_string()))?;
+    let Ok(target) = fs::read_link(root) else { return Ok(()) };
+    if root.exists() {
+        return Ok(());
+    }
+    Err(FlagError::failure(format!(
+        "{} links to {}, which is missing or inaccessible; mount or copy the whole volume. If those files are lost, delete the link to start without them",
+        root.display(),
+        target.display()
+    )))
 }
 
 /// Reads the data of etcd in `dir`, whose node is in `root`.
