@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
-use crate::support::cluster::Builder;
+use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -187,4 +187,47 @@ async fn local_read_after_an_idle_crash_has_the_last_write_without_a_quorum() {
     }
     cluster.node(1).start().await;
     assert_eq!(cluster.get(1, "k", "local").await.as_deref(), Some("v"));
+}
+
+/// Returns how many batches nodes 1 and 2 have each fsynced to their logs.
+async fn log_fsyncs(cluster: &TestCluster) -> Vec<u64> {
+    let mut counts = Vec::new();
+    for id in [1, 2] {
+        let headers = [("accept", "application/openmetrics-text")];
+        let text = cluster.http.call("GET", cluster.addr(id), "/metrics", &headers, "").await.ok().text();
+        let count =
+            text.lines().find_map(|line| line.strip_prefix("kvorum_raft_log_fsync_duration_seconds_count "));
+        counts.push(count.unwrap().trim().parse().unwrap());
+    }
+    counts
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn last_write_of_an_idle_cluster_is_applied_without_a_quorum_after_a_power_loss() {
+    let mut cluster = Builder::new().bootstrap(2).await;
+    let mut revision = 0;
+    let written = eventually("a write is the only batch", async || {
+        let before = log_fsyncs(&cluster).await;
+        cluster.put(1, "k", "v").await.ok();
+        revision = cluster.converge().await.revision;
+        let after = log_fsyncs(&cluster).await;
+        if after == [before[0] + 1, before[1] + 1] { Ok(after) } else { Err(format!("{after:?}")) }
+    })
+    .await;
+    eventually("the commit index is fsynced", async || {
+        let now = log_fsyncs(&cluster).await;
+        if now[0] > written[0] && now[1] > written[1] { Ok(()) } else { Err(format!("{now:?}")) }
+    })
+    .await;
+
+    // A power loss may drop the one file of the log that is not fsynced.
+    for id in [1, 2] {
+        cluster.node(id).kill();
+        std::fs::remove_file(cluster.node(id).data_dir().join("log/synced")).unwrap();
+    }
+    for id in [1, 2] {
+        cluster.node(id).start().await;
+        assert_eq!(cluster.status(id).await.revision, revision, "node {id}");
+        cluster.node(id).kill();
+    }
 }

@@ -273,6 +273,10 @@ impl LogDb {
             // An index that followed a corrupt watermark must not become valid.
             log.set_commit_index(log.commit_index)?;
             log.advance_watermark()?;
+            // After a crash, this may be the only record of that index, and no batch will repeat it.
+            if log.commit_index > 0 {
+                log.sync_watermark()?;
+            }
         }
         Ok(log)
     }
@@ -331,7 +335,7 @@ impl LogDb {
         watermark.set_commit_index(index)
     }
 
-    /// Fsyncs the sync watermark at shutdown.
+    /// Fsyncs the sync watermark, at startup and at shutdown.
     pub(in crate::store) fn sync_watermark(&self) -> Result<(), StorageError> {
         #[cfg(not(feature = "simulation"))]
         if let Some(watermark) = &self.synced {

@@ -55,6 +55,11 @@ const QUEUE_LENGTH: usize = 1024;
 /// Age of a running fsync from which the disk counts as stalled.
 const STALLED_FSYNC_AGE: Duration = Duration::from_secs(3);
 
+/// How long the committed log id waits for a batch to carry it, before it gets a batch of its own. Writes and lease
+/// ticks that are closer together cause no additional fsync.
+#[cfg(not(feature = "simulation"))]
+const MAX_COMMIT_DELAY: Duration = Duration::from_secs(2);
+
 /// Bytes per permit of the queue's semaphore.
 const BYTES_PER_PERMIT: usize = 1024;
 
@@ -182,10 +187,18 @@ impl RocksLogStore {
         self.shared.tail.lock().committed
     }
 
-    /// Records the commit index if the whole log is committed, so that a restart applies all of it. Does nothing if
-    /// that is already `recorded`. It needs no fsync, so a power loss may drop it.
+    /// Records the commit index while no batch carries it, so that a restart without a quorum applies the last writes.
+    ///
+    /// If the whole log is committed, and that is not `recorded` yet, it is written at once but not fsynced. It is made
+    /// safe from a power loss after [`MAX_COMMIT_DELAY`].
     #[cfg(not(feature = "simulation"))]
     pub(crate) async fn record_idle_commit(&self, recorded: &mut Option<LogId>) {
+        let pending_since = self.shared.tail.lock().commit_pending_since;
+        if pending_since.is_some_and(|since| since.elapsed() >= MAX_COMMIT_DELAY) {
+            // An error means that the log is closed, which writes it too.
+            let _ = self.enqueue(|_| Ok(Op::Commit)).await;
+        }
+
         let committed = self.committed();
         let shared = Arc::clone(&self.shared);
         if let Some(id) = committed
@@ -303,6 +316,7 @@ impl RocksLogStore {
 
         // Send under the lock, so that the writer receives the requests in the order in which they changed the tail.
         tail.seq += 1;
+        tail.commit_pending_since = None;
         slot.send(Request { op, seq: tail.seq, last: tail.last, committed: tail.committed });
         self.shared.counters.set_cache_bytes(tail.cache.bytes());
         Ok(())
@@ -405,8 +419,12 @@ impl RaftLogStorage<TypeConfig> for RocksLogStore {
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         self.shared.check()?;
         let mut tail = self.shared.tail.lock();
-        tail.committed = tail.committed.max(committed);
-        self.shared.timeline.committed.record(tail.committed.map_or(0, |it| it.index), Instant::now());
+        let now = Instant::now();
+        if committed > tail.committed {
+            tail.committed = committed;
+            tail.commit_pending_since.get_or_insert(now);
+        }
+        self.shared.timeline.committed.record(tail.committed.map_or(0, |it| it.index), now);
         Ok(())
     }
 

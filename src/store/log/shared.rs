@@ -35,6 +35,8 @@ pub(in crate::store) struct Tail {
     pub(in crate::store) last: Option<LogId>,
     pub(in crate::store) purged: Option<LogId>,
     pub(in crate::store) committed: Option<LogId>,
+    /// When that first advanced since the last request, which carries it to the disk.
+    pub(super) commit_pending_since: Option<Instant>,
     /// The durable vote. A vote that is still being written is not exposed.
     pub(super) vote: Option<Vote>,
     /// When saving that vote started and ended; `None` if it was loaded at startup.
@@ -93,6 +95,7 @@ impl Shared {
             last,
             purged,
             committed,
+            commit_pending_since: None,
             vote,
             vote_saved: None,
             is_saving_vote: false,

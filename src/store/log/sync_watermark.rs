@@ -8,8 +8,8 @@
 //! any process exit. After a power loss it may be a few seconds old, so it may understate what is durable but
 //! never overstates it.
 //!
-//! An idle node appends its commit index to the watermark, because no batch will carry that, and a batch of its own
-//! would need an fsync. Sharing the file ensures that a verified log has the entry that was meant.
+//! An idle node appends its commit index to the watermark, because a batch of its own needs an fsync, and so follows
+//! only after a delay. Sharing the file ensures that a verified log has the entry that was meant.
 //!
 //! A second file of the same format names the first WAL file since the log was opened. RocksDB only records a lower
 //! bound for it, which could not tell whether that file has been deleted.

@@ -45,6 +45,9 @@ pub(in crate::store) enum Op {
     Truncate { range: Range<u64>, done: Done },
     /// Marks the entries up to `upto` as purged. If that is past the end, only the purged log id remains.
     Purge { upto: LogId },
+    /// Writes only the committed log id, which every request carries.
+    #[cfg_attr(feature = "simulation", expect(dead_code, reason = "the simulation records no idle commit"))]
+    Commit,
     /// Writes the remaining requests, closes the database and stops the thread.
     Close,
 }
@@ -353,7 +356,7 @@ impl<P: Probe> Writer<P> {
                 batch.purged(db, &upto);
                 effects.purged = Some(upto);
             }
-            Op::Close => {}
+            Op::Commit | Op::Close => {}
         }
     }
 
@@ -462,7 +465,7 @@ impl Op {
     fn bytes(&self) -> usize {
         match self {
             Self::Append { entries, .. } => entries.iter().map(entry_size).sum(),
-            Self::Vote { .. } | Self::Truncate { .. } | Self::Purge { .. } | Self::Close => 0,
+            Self::Vote { .. } | Self::Truncate { .. } | Self::Purge { .. } | Self::Commit | Self::Close => 0,
         }
     }
 }

@@ -276,6 +276,36 @@ async fn committed_log_id_is_never_durable_before_its_entry() {
     assert_eq!(store.read_committed().await.unwrap(), Some(log_id(1, 2)));
 }
 
+/// Records the commit index as if [`MAX_COMMIT_DELAY`] had passed, and returns whether that has queued a request.
+async fn record_commit_after_delay(store: &RocksLogStore) -> bool {
+    let before = {
+        let mut tail = store.shared.tail.lock();
+        tail.commit_pending_since = tail.commit_pending_since.and_then(|it| it.checked_sub(MAX_COMMIT_DELAY));
+        tail.seq
+    };
+    store.record_idle_commit(&mut None).await;
+    store.shared.tail.lock().seq > before
+}
+
+#[tokio::test]
+async fn commit_gets_one_batch_of_its_own_unless_another_carries_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = open(dir.path());
+    append_and_wait(&store, entries(1, 0..2)).await;
+    store.save_committed(Some(log_id(1, 1))).await.unwrap();
+    append_and_wait(&store, entries(1, 2..4)).await;
+    assert!(!record_commit_after_delay(&store).await, "the append has carried it");
+
+    // The last entry stays uncommitted, as when the quorum is lost.
+    store.save_committed(Some(log_id(1, 2))).await.unwrap();
+    assert!(record_commit_after_delay(&store).await);
+    wait_until(|| store.metrics().syncs.count() == 3).await;
+    assert_eq!(store.shared.with_db(LogDb::load).unwrap().committed, Some(log_id(1, 2)));
+
+    store.save_committed(Some(log_id(1, 2))).await.unwrap();
+    assert!(!record_commit_after_delay(&store).await, "an idle log is not fsynced");
+}
+
 #[tokio::test]
 async fn limited_read_respects_budget_but_returns_at_least_one_entry() {
     let dir = tempfile::tempdir().unwrap();
