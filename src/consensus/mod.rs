@@ -24,6 +24,7 @@ mod forwarder;
 mod heartbeat_suppression;
 mod idempotency_clock;
 mod latency_estimate;
+mod log_poll;
 mod proposer;
 mod quorum_check;
 mod reads;
@@ -535,6 +536,7 @@ fn start_monitors(node: &NodeContext, status: &watch::Receiver<RaftStatus>) {
     runtime.spawn(heartbeat_suppression::run(raft.clone(), transport.clone(), status.clone()));
     runtime.spawn(detect_pauses(transport.clone(), config.raft.heartbeat_interval, status.clone()));
     runtime.spawn(track_membership(transport.clone(), status.clone()));
+    log_poll::start(node, status.clone());
 }
 
 /// Runs the pause detector until Raft stops.

@@ -222,8 +222,15 @@ impl Peer {
         request: &VoteRequest<TypeConfig>,
         option: &RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let response = self.call_for_election(RPCTypes::Vote, path, request, option).await?;
+        let mut response: VoteResponse<TypeConfig> =
+            self.call_for_election(RPCTypes::Vote, path, request, option).await?;
         check_vote_response(&response).map_err(|invalid| NetworkError::new(&invalid))?;
+
+        // Raft has already counted this node's vote for itself, so the hold applies to those of the others.
+        if response.vote_granted {
+            response.vote_granted =
+                self.transport.peer_status().vote_hold.release(request, self.target).await;
+        }
         Ok(response)
     }
 

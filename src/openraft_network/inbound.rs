@@ -18,7 +18,7 @@ use kvorum_core::NodeId;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::{
     AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest,
+    VoteRequest, VoteResponse,
 };
 use openraft::storage::Snapshot;
 use parking_lot::Mutex;
@@ -33,7 +33,7 @@ use super::forward::LeaderCommit;
 use super::metrics::PeerCounters;
 use super::peer_key;
 use super::snapshot_receiver::{ReceiveError, Received, receive, verify_offer};
-use super::transport::Transport;
+use super::transport::{ANY_NODE, Transport};
 use super::validate::{
     InvalidMessage, check_append, check_snapshot, check_transfer, check_vote, limit_commit,
 };
@@ -619,6 +619,12 @@ impl Inbound {
         let request = VoteRequest::decode(encoding, body)?;
         check_vote(&request)?;
         self.inner.vote_guard.may_vote()?;
+
+        if !self.release_vote(&request).await {
+            let log = &self.inner.log;
+            let vote = log.vote().unwrap_or_else(|| Vote::new(0, ANY_NODE));
+            return Ok(VoteResponse::<TypeConfig>::new(vote, log.end(), false).encode(encoding));
+        }
         Ok(self.inner.raft.vote(request).await.map_err(stopped)?.encode(encoding))
     }
 
@@ -638,7 +644,7 @@ impl Inbound {
         self.inner.vote_guard.may_vote()?;
 
         let candidate_log = request.last_log_id;
-        let mut response = self.inner.raft.pre_vote(request).await.map_err(stopped)?;
+        let mut response = self.inner.raft.pre_vote(request.clone()).await.map_err(stopped)?;
 
         // A candidate with a shorter log may never win, so this node campaigns without waiting for its own timeout.
         // Raft ignores that until the leader's lease has expired.
@@ -647,11 +653,22 @@ impl Inbound {
             self.inner.raft.trigger().elect(true).await.map_err(stopped)?;
         }
 
+        // A probe of another node's poll is not held, or two nodes that have just started would wait for each other.
+        if response.vote_granted && request.vote.leader_id.node_id != ANY_NODE {
+            response.vote_granted = self.release_vote(&request).await;
+        }
+
         // Checked last, because Raft handles the request only after it has saved a pending vote.
         response.vote_granted &= !self.awaits_election_result();
         response.vote_granted &=
             !self.inner.transport.peer_status().is_leader_alive(response.vote.leader_id.term);
         Ok(response.encode(encoding))
+    }
+
+    /// Waits until the vote hold lets this node grant `request`, and returns whether it still may.
+    async fn release_vote(&self, request: &VoteRequest<TypeConfig>) -> bool {
+        let hold = &self.inner.transport.peer_status().vote_hold;
+        hold.release(request, request.vote.leader_id.node_id).await
     }
 
     /// Returns whether the election in which this node last voted may still be waiting for fsyncs on other nodes.

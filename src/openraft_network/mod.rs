@@ -29,6 +29,7 @@ pub mod thrifty;
 pub mod transport;
 pub mod validate;
 pub mod vote_guard;
+pub(crate) mod vote_hold;
 pub mod wire;
 
 pub use connection::Peer;

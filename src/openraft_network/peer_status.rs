@@ -14,6 +14,7 @@ use super::coalescing::Coalescer;
 use super::log_loss_detector::Followers;
 use super::pause_detector::PauseDetector;
 use super::transport::ANY_NODE;
+use super::vote_hold::VoteHold;
 
 /// How long a peer counts as blocked after the last evidence. Members call each other every five to seven seconds.
 const BLOCKED_TTL: Duration = Duration::from_secs(15);
@@ -71,6 +72,8 @@ pub struct PeerStatus {
     pub coalescer: Coalescer,
     /// When this node could not have heard from any peer.
     pub pauses: PauseDetector,
+    /// Which voters are ahead, until this node first hears from a leader.
+    pub(crate) vote_hold: VoteHold,
     /// Whether this leader suppresses its heartbeats (`consensus/heartbeat_suppression.rs`).
     pub(crate) is_suppressed: watch::Sender<bool>,
 }
@@ -141,6 +144,9 @@ impl PeerStatus {
     /// as alive for the duration of its `lease`.
     pub(crate) fn record_leader_contact(&self, term: u64, lease: Duration) {
         let mut contact = self.leader_contact.lock();
+        if contact.is_none() {
+            self.vote_hold.record_leader();
+        }
         if contact.is_none_or(|it| it.term <= term) {
             *contact = Some(LeaderContact { term, at: Instant::now(), lease });
         }

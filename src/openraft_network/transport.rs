@@ -276,7 +276,7 @@ impl Transport {
     }
 
     /// Returns the address for Raft messages to `target`, if [`Self::set_routes`] has set one.
-    pub(super) fn route_to(&self, target: NodeId) -> Option<String> {
+    pub(crate) fn route_to(&self, target: NodeId) -> Option<String> {
         self.inner.routes.lock().get(&target).cloned()
     }
 

@@ -17,7 +17,8 @@
 //! remain, the node does not start, because the log may be on a disk that is not mounted.
 //!
 //! A node that was rolled back to an older copy of its directory enters the same state as soon as the leader
-//! notices (`log_loss_detector.rs`) and sends a position.
+//! notices (`log_loss_detector.rs`) and sends a position. Until a leader calls, it prefers a voter that is ahead
+//! (`vote_hold.rs`).
 //!
 //! If the rollback goes unnoticed, such nodes can elect a leader whose log contradicts entries that this node
 //! has committed. This node may then hold the only copy of acknowledged writes, so it changes nothing: it

@@ -232,3 +232,45 @@ async fn rolled_back_leader_does_not_resume_its_forgotten_term() {
     assert!(cluster.status(2).await.term < forgotten);
     assert_eq!(cluster.get_once(3, "k", "linearizable").await.as_deref(), Some("new"));
 }
+
+/// Returns a stopped cluster in which node 1 alone has an acknowledged write: node 2 was down, and node 3 is rolled
+/// back. Node 1 has led, so it campaigns only after its own election timeout, which becomes `seconds`.
+async fn cluster_with_one_witness(seconds: u64) -> TestCluster {
+    let mut cluster = stable_cluster(Builder::new()).await;
+    cluster.put(1, "k", "old").await.ok();
+    cluster.converge().await;
+    let copy = take_copy(&mut cluster, 3).await;
+    make_node_1_leader(&cluster).await;
+    cluster.node(2).kill();
+    cluster.put(1, "k", "acknowledged").await.ok();
+    roll_back(&mut cluster, 3, copy);
+    cluster.node(1).kill();
+
+    let options = cluster.node(1).options_mut();
+    options.election_timeout_min = Some(TimeSpan::from_secs(seconds));
+    options.election_timeout_max = Some(TimeSpan::from_millis(seconds * 1_000 + 100));
+    cluster
+}
+
+/// Nodes 2 and 3 campaign after five or six seconds, and hold their votes for over nine.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rolled_back_node_does_not_outvote_a_running_voter_that_has_the_write() {
+    let mut cluster = Box::pin(cluster_with_one_witness(7)).await;
+    for id in [1, 2, 3] {
+        cluster.node(id).start().await;
+    }
+    cluster.leader().await;
+    assert_eq!(cluster.get(2, "k", "linearizable").await.as_deref(), Some("acknowledged"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn voter_that_is_ahead_but_never_campaigns_does_not_block_the_election() {
+    let mut cluster = Box::pin(cluster_with_one_witness(300)).await;
+    cluster.node(1).start().await;
+    for id in [2, 3] {
+        let options = cluster.node(id).options_mut();
+        (options.election_timeout_min, options.election_timeout_max) = (None, None);
+        cluster.node(id).start().await;
+    }
+    cluster.leader_among(&[2, 3]).await;
+}
