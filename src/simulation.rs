@@ -39,6 +39,12 @@ pub trait World {
     /// Returns the free and the total bytes of the current node's disk that holds `path`.
     fn disk_usage(&self, path: &std::path::Path) -> (u64, u64);
 
+    /// Called before a directory is synced, which ends each durable change of a file.
+    ///
+    /// # Errors
+    /// If the machine has crashed by then.
+    fn sync_dir(&self) -> std::io::Result<()>;
+
     /// Delivers a request from the current node to a peer.
     fn carry(
         &self,

@@ -9,7 +9,6 @@ pub(crate) mod archiver;
 pub mod backup;
 pub(crate) mod etcd_auth;
 pub mod etcd_export;
-#[cfg(not(feature = "simulation"))]
 pub mod etcd_import;
 pub(crate) mod revision_times;
 pub mod status;

@@ -3,6 +3,7 @@
 use std::fs;
 
 use kvorum_core::error::StorageError;
+use kvorum_core::mutants::Mutant;
 
 use super::RecoveryError;
 use super::new_cluster::remove_log;
@@ -93,6 +94,10 @@ async fn replace_cluster(
     }
     let revision = state.mvcc().revision();
     let auth_enabled = load_auth_store(&state.mvcc())?.is_enabled();
+
+    if Mutant::EarlyLogRemoval.is_active() {
+        remove_log(data)?;
+    }
 
     // Once the directory is sealed, the node can finish the recovery at its next start.
     data.drop_fence()?;

@@ -22,6 +22,7 @@ pub mod archive_check;
 pub mod leases;
 pub mod new_cluster;
 pub mod restore;
+#[cfg(not(feature = "simulation"))]
 pub mod running_quorum;
 pub mod salvage;
 

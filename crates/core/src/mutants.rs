@@ -54,11 +54,13 @@ pub enum Mutant {
     ForgetRenewal,
     /// A new leader advances the lease clock without extending any lease.
     SkipExtension,
+    /// A recovery removes the log before its state is durable.
+    EarlyLogRemoval,
 }
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 22] = [
         Self::AcknowledgeUnsynced,
         Self::ReadWithoutIndex,
         Self::LeaderRestore,
@@ -80,6 +82,7 @@ impl Mutant {
         Self::DeferLateRenewal,
         Self::ForgetRenewal,
         Self::SkipExtension,
+        Self::EarlyLogRemoval,
     ];
 
     /// Returns the mutant's name in `KVORUM_MUTANT`.
@@ -106,6 +109,7 @@ impl Mutant {
             Self::DeferLateRenewal => "defer-late-renewal",
             Self::ForgetRenewal => "forget-renewal",
             Self::SkipExtension => "skip-extension",
+            Self::EarlyLogRemoval => "early-log-removal",
         }
     }
 

@@ -45,9 +45,10 @@ pub fn write_atomically(dir: &Path, name: &str, content: &[u8]) -> Result<(), St
 /// # Errors
 /// [`StorageError`] on I/O errors.
 pub fn sync_dir(dir: &Path) -> Result<(), StorageError> {
-    File::open(dir)
-        .and_then(|file| file.sync_all())
-        .map_err(|error| StorageError::file("syncing the directory", dir, &error))
+    let failed = |error| StorageError::file("syncing the directory", dir, &error);
+    #[cfg(feature = "simulation")]
+    crate::simulation::world().sync_dir().map_err(failed)?;
+    File::open(dir).and_then(|file| file.sync_all()).map_err(failed)
 }
 
 /// Creates `root` and its ancestors, and fsyncs their parents: a node that has voted or acknowledged entries

@@ -179,6 +179,16 @@ pub(crate) fn visit_readable_entries(
     visit_puts(dir, flushed, visit)
 }
 
+/// Visits nothing: only a corrupt log is read this way, and the simulation injects no bit rot.
+#[cfg(feature = "simulation")]
+pub(crate) fn visit_readable_entries(
+    _: &Path,
+    _: u64,
+    _: &mut dyn FnMut(Option<Entry>),
+) -> Result<(), StorageError> {
+    Ok(())
+}
+
 /// Visits each readable entry in the SST files in `dir` from index `begin` on, and returns how much those
 /// files cover.
 #[cfg(not(feature = "simulation"))]

@@ -198,7 +198,6 @@ impl DataDirReport {
     ///
     /// # Errors
     /// [`StorageError`] on I/O errors.
-    #[cfg(not(feature = "simulation"))]
     pub fn correct_single_bit(&mut self, data: &DataDir) -> Result<(), StorageError> {
         let (Readability::Corrupt(_), Ok(Some(number))) = (&self.state, generation::current(&data.state()))
         else {

@@ -10,6 +10,8 @@ use openraft::type_config::TypeConfigExt as _;
 use super::*;
 use crate::TypeConfig;
 use crate::recovery::salvage::{SalvageSource, StagedState, beyond_log};
+use crate::recovery::{self, Inspection, Options};
+use crate::store::data_dir::ClusterId;
 use crate::store::repair::inspect::{DataDirReport, Readability, finish_log};
 use crate::store::{FatalHook, LogOptions, RocksLogStore, generation};
 
@@ -52,6 +54,23 @@ async fn finish_log_applies_whole_log() {
     intact.apply_to(60).await;
     assert_eq!(store.applied_log_id(), Some(log_id(60)));
     assert_same(&dump(&store.mvcc()), &intact.dump());
+}
+
+#[tokio::test]
+async fn recovery_that_fails_to_seal_keeps_the_log() {
+    let (data, _dir) = stopped_at(30).await;
+    write_log(&data, (0..=60).map(entry).collect()).await;
+    data.bootstrap(ClusterId(7)).unwrap();
+    data.begin_recovery().unwrap();
+    let (root, log) = (data.root().to_owned(), data.log());
+    drop(data);
+
+    // Block the temporary file through which `IDENTITY` is replaced.
+    fs::create_dir(root.join("IDENTITY.new")).unwrap();
+    let Ok(Inspection::Planned(plan)) = recovery::plan(&[root]) else { panic!("no recovery is planned") };
+    let error = recovery::execute(&plan, Options::default()).await.unwrap_err();
+    assert!(error.message.contains("IDENTITY"), "{error}");
+    assert!(RocksLogStore::exists(&log).unwrap());
 }
 
 /// Returns the last log id of a node whose log has one entry from each of `leaders`, all in the same term.

@@ -4,6 +4,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::disaster::Disaster;
 use crate::plan::Canary;
 use crate::run::{Report, run};
 use crate::scenario::Scenario;
@@ -13,10 +14,12 @@ const USAGE: &str = "\
 Usage: simulate.sh --seeds N [--from S] [--jobs J] [--canary NAME]
        simulate.sh --seed S [--show] [--canary NAME]
        simulate.sh --scenario JSON [--seed S] [--show]
+       simulate.sh --disaster recover|restore [--seed S] [--show]
 
 Runs N seeds, each in its own process, or a single seed in this process.
 --scenario runs one fault with default settings, and prints what the clients saw, for example
 for '{\"fault\":\"kill_leader\",\"round_trip_ms\":150}'. See testing/simulation/src/scenario.rs.
+--disaster loses a quorum, and repeats that command with a crash after each of its steps in turn.
 --show prints the trace.
 --canary injects a bug to verify that it is detected: `restore` lets a restarted leader
 resume its term, `ignore-fsync` makes disks acknowledge syncs without performing them,
@@ -33,6 +36,7 @@ struct Args {
     show_trace: bool,
     canary: Option<String>,
     scenario: Option<String>,
+    disaster: Option<Disaster>,
 }
 
 fn parse() -> Option<Args> {
@@ -47,6 +51,7 @@ fn parse() -> Option<Args> {
             "--jobs" => args.jobs = words.next()?.parse().ok()?,
             "--canary" => args.canary = Some(words.next()?),
             "--scenario" => args.scenario = Some(words.next()?),
+            "--disaster" => args.disaster = Some(Disaster::named(&words.next()?)?),
             "--show" => args.show_trace = true,
             _ => return None,
         }
@@ -73,12 +78,30 @@ pub(crate) fn main() -> ExitCode {
     if let Some(scenario) = &args.scenario {
         return run_scenario(scenario, args.seed.unwrap_or(1), args.show_trace);
     }
+    if let Some(disaster) = args.disaster {
+        return run_disaster(disaster, args.seed.unwrap_or(1), args.show_trace);
+    }
     match (args.seed, args.seeds) {
         (Some(seed), None) => run_one(seed, canary, args.show_trace),
         (None, Some(seeds)) => run_many(&args, seeds),
         (Some(_), Some(_)) | (None, None) => {
             eprint!("{USAGE}");
             ExitCode::from(2)
+        }
+    }
+}
+
+#[expect(clippy::print_stdout, reason = "run results are the program's output")]
+fn run_disaster(disaster: Disaster, seed: u64, show_trace: bool) -> ExitCode {
+    set_up_output(show_trace);
+    match disaster.run(seed) {
+        Ok(crashes) => {
+            println!("{crashes} crashes, no problems");
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            println!("seed {seed}: {error}");
+            ExitCode::FAILURE
         }
     }
 }

@@ -119,7 +119,7 @@ impl Cluster {
         self.configs.keys().copied().collect()
     }
 
-    fn dir(&self, id: NodeId) -> PathBuf {
+    pub(crate) fn dir(&self, id: NodeId) -> PathBuf {
         self.root.join(id.to_string())
     }
 

@@ -20,7 +20,7 @@
 //! - Clocks and random numbers (`system.rs`).
 //!
 //! Random runs check safety, and end with a liveness phase (`liveness/`). Scenarios (`scenario.rs`) inject one
-//! fault each, and measure availability.
+//! fault each, and measure availability. Disasters (`disaster.rs`) interrupt a recovery or a restore at each of its steps.
 //!
 //! Tasks run in Tokio's order, perturbed by random yields derived from the seed.
 //!
@@ -33,6 +33,7 @@
 mod batch;
 mod clients;
 mod cluster;
+mod disaster;
 mod lapsing_clients;
 mod liveness;
 mod nemesis;

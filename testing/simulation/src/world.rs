@@ -137,6 +137,10 @@ impl World for SeededWorld {
         (free.unwrap_or(total), total)
     }
 
+    fn sync_dir(&self) -> std::io::Result<()> {
+        rocksdb::disk::step().map_err(std::io::Error::other)
+    }
+
     fn carry(
         &self,
         purpose: Purpose,

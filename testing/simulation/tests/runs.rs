@@ -85,3 +85,24 @@ fn mutants_of_ranges_compaction_and_revocation_are_detected_by_their_checker_alo
         );
     }
 }
+
+#[test]
+fn disaster_recovery_survives_a_crash_after_each_step() {
+    for (command, seeds) in [("recover", 1..=4), ("restore", 1..=2)] {
+        for seed in seeds {
+            let output = run(&["--disaster", command, "--seed", &seed.to_string()]);
+            let stdout = String::from_utf8_lossy(&output.stdout);
+            let crashes = stdout.split(' ').next().and_then(|count| count.parse::<u32>().ok());
+            assert!(output.status.success() && crashes > Some(15), "{command}: {stdout}");
+        }
+    }
+}
+
+#[test]
+fn disaster_detects_a_log_that_is_removed_before_the_state_is_durable() {
+    let mut program = Command::new(env!("CARGO_BIN_EXE_kvorum-simulation"));
+    let output = program.env("KVORUM_MUTANT", "early-log-removal").args(["--disaster", "recover"]).output();
+    let output = output.expect("the simulator starts");
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.code() == Some(1) && stdout.contains("after a crash at step"), "{stdout}");
+}

@@ -29,10 +29,9 @@ pub use db::{BlobFile, Db, DbView, MemoryUsage, Pinned, SstFile};
 pub use disk_wait::{cache_only, detect_disk_wait};
 pub use options::{ColumnFamilySpec, EngineOptions, ReadStats, Wal, Workload};
 pub use options::{options_with_checksums, versioned_table_options};
-#[cfg(not(feature = "simulation"))]
-pub use verify_checksums::correct_single_bit;
 pub use verify_checksums::{
-    FileVerifier, ProgressFn, check_file, check_files, check_manifest, data_files, database_id,
+    FileVerifier, ProgressFn, check_file, check_files, check_manifest, correct_single_bit, data_files,
+    database_id,
 };
 
 use kvorum_core::error::StorageError;

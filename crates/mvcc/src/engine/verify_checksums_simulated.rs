@@ -76,3 +76,11 @@ pub fn check_file(
 ) -> Result<Option<u64>, StorageError> {
     Ok(None)
 }
+
+/// Corrects nothing: the simulation injects no bit rot.
+///
+/// # Errors
+/// Never fails.
+pub fn correct_single_bit(_dir: &Path) -> Result<Vec<String>, StorageError> {
+    Ok(Vec::new())
+}

@@ -301,6 +301,7 @@ impl DB {
         if self.is_read_only {
             return Err(Error::new("the database is read-only"));
         }
+        disk::step()?;
         let flushes = options.skip_wal && disk::should_flush_in_background();
         let mut open = self.open.lock();
         if !open.is_alive {
@@ -357,6 +358,7 @@ impl DB {
         _families: &[&C],
         _options: &FlushOptions,
     ) -> Result<(), Error> {
+        disk::step()?;
         let mut open = self.open.lock();
         if !open.is_alive {
             return Err(crashed_error());
@@ -418,7 +420,7 @@ impl Drop for DB {
     }
 }
 
-fn crashed_error() -> Error {
+pub(crate) fn crashed_error() -> Error {
     Error::new("IO error: the machine is down")
 }
 

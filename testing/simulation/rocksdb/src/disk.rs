@@ -13,6 +13,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::content::{Change, Content};
+use crate::db::{Error, crashed_error};
 
 /// Source of the random decisions that the simulated disks make.
 pub trait DiskRandomness {
@@ -56,8 +57,19 @@ pub(crate) struct OpenDb {
     pub(crate) ignores_syncs: bool,
 }
 
+/// A crash that is due after some more steps.
+#[derive(Default)]
+enum Countdown {
+    #[default]
+    Off,
+    /// The steps that still succeed, and what then crashes the machine.
+    Running(usize, Box<dyn FnOnce()>),
+    Crashed,
+}
+
 #[derive(Default)]
 struct Disks {
+    countdown: Countdown,
     next: u64,
     closed: BTreeMap<u64, Persisted>,
     open: BTreeMap<u64, Arc<Mutex<OpenDb>>>,
@@ -113,6 +125,31 @@ pub fn crash(root: &Path, crash: Crash) {
         persisted.synced = persisted.wal.len();
         release(number, persisted);
     }
+}
+
+/// Lets `steps` more [steps](step) succeed, on whichever machine. The next one calls `crash`, and fails like all later ones.
+pub fn crash_after(steps: usize, crash: impl FnOnce() + 'static) {
+    DISKS.with_borrow_mut(|disks| disks.countdown = Countdown::Running(steps, Box::new(crash)));
+}
+
+/// Ends what [`crash_after`] has begun, and returns whether it came to the crash.
+pub fn end_countdown() -> bool {
+    matches!(DISKS.with_borrow_mut(|disks| std::mem::take(&mut disks.countdown)), Countdown::Crashed)
+}
+
+/// Counts one step that changes a disk: a write, a flush, or the sync of a directory.
+pub fn step() -> Result<(), Error> {
+    let (next, result) = match DISKS.with_borrow_mut(|disks| std::mem::take(&mut disks.countdown)) {
+        Countdown::Off => return Ok(()),
+        Countdown::Running(0, crash) => {
+            crash();
+            (Countdown::Crashed, Err(crashed_error()))
+        }
+        Countdown::Running(steps, crash) => (Countdown::Running(steps - 1, crash), Ok(())),
+        Countdown::Crashed => (Countdown::Crashed, Err(crashed_error())),
+    };
+    DISKS.with_borrow_mut(|disks| disks.countdown = next);
+    result
 }
 
 /// Makes the next sync or flush of each open database under `root` fail. Returns whether there is such a
