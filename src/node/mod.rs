@@ -13,6 +13,7 @@
 mod bootstrap;
 mod closed_check;
 mod listeners;
+mod new_cluster;
 mod repair;
 pub mod replica;
 pub mod sd_notify;
@@ -38,6 +39,7 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::Notify;
 
 use self::listeners::Listeners;
+pub use self::new_cluster::force_new_cluster;
 pub use self::replica::StartError;
 use self::replica::{Addrs, Replica, start_replica};
 use self::servers::{Backends, Servers};
@@ -54,6 +56,7 @@ use crate::etcd_api::{EtcdApi, EtcdOptions, ServerOptions};
 use crate::integrity::Integrity;
 use crate::network::HttpOptions;
 use crate::openraft_network::{Inbound, PeerHttpClient};
+use crate::recovery::OldCluster;
 use crate::service::Service;
 use crate::store::data_dir::{DataDir, LockedDir, claim_restored, move_out_of_bitnami_dir};
 use crate::store::{FatalHook, file_system};
@@ -95,6 +98,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     let tls = NodeTls::load(config, data.root())?;
     tls.warn_if_unprotected(config.security.requires_secret());
     let is_repaired = runtime.block_on(repair::repair_if_pending(config, &data, &tls))?;
+    new_cluster::await_first_start(config, &data, &runtime)?;
 
     // Bind before Raft starts, because the replica advertises these addresses. Nothing is served yet.
     let listeners = Listeners::bind(config)?;
@@ -180,6 +184,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
         runtime: etcd_runtime.handle(),
     };
     service.report_security_warnings(listeners.listen_addrs()?);
+    OldCluster::forget(&data)?;
     let servers = Servers::start(listeners, &backends)?;
     log_running(config, &service, &servers);
 

@@ -29,6 +29,7 @@ use crate::members::Members;
 use crate::openraft_network::snapshot_sender::SnapshotRate;
 use crate::openraft_network::wire::Encoding;
 use crate::openraft_network::{Inbound, Network, PeerHttpClient, Transport, VoteGuard, peer_key};
+use crate::recovery::RecoveryError;
 use crate::recovery::new_cluster::adopt_state;
 use crate::service::{JwtProvider, Service};
 use crate::store::apply::stored_attributes;
@@ -107,6 +108,9 @@ pub enum StartError {
     /// The data directory of etcd cannot be taken over.
     #[error("{0}")]
     Takeover(String),
+    /// `--force-new-cluster` failed.
+    #[error(transparent)]
+    Force(#[from] RecoveryError),
     /// Raft failed to start.
     #[error("failed to start Raft: {0}")]
     Raft(String),

@@ -7,6 +7,7 @@ use kvorum_core::mutants::Mutant;
 
 use super::RecoveryError;
 use super::new_cluster::remove_log;
+use super::old_cluster::OldCluster;
 use super::plan::Plan;
 use super::revision_bump::revision_warnings;
 use super::salvage::StagedState;
@@ -28,6 +29,8 @@ pub struct Options {
     pub fence: bool,
     /// Whether the archive has entries that the plan lacks.
     pub is_behind_archive: bool,
+    /// Whether the node may start while the old cluster has a quorum.
+    pub replaces_running: bool,
 }
 
 /// The result of a recovery.
@@ -101,6 +104,11 @@ async fn replace_cluster(
 
     // Once the directory is sealed, the node can finish the recovery at its next start.
     data.drop_fence()?;
+    if options.replaces_running {
+        OldCluster::forget(data)?;
+    } else {
+        OldCluster::of(node).record(data)?;
+    }
     let may_lack_writes = plan.risk.is_some() || options.is_behind_archive;
     let succession = Succession {
         former_archive: &node.cluster_state.cluster_id.to_string(),

@@ -1,7 +1,7 @@
 //! etcd's `--force-new-cluster`: a recovery at the start of a node, from its own directory.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use kvorum_core::NodeId;
@@ -28,23 +28,43 @@ pub fn rearm_force(dir: &Path) -> Result<(), RecoveryError> {
     Ok(write_atomically(dir, FORCE_REARMED, b"")?)
 }
 
-/// Makes the node in `dir` the only member of a new cluster, creating the directory for node `id` if it is
-/// missing. If the node is already alone or in no cluster, only records the request. Does nothing if the
-/// request was recorded before, unless it was [rearmed](rearm_force) since.
-///
-/// # Errors
-/// [`RecoveryError`] if the directory is unusable, or the recovery fails.
-pub async fn force_single_member(dir: &Path, id: NodeId) -> Result<(), RecoveryError> {
-    let rearmed = dir.join(FORCE_REARMED);
-    apply_force(dir, id, rearmed.exists()).await?;
-    if rearmed.exists() {
-        fs::remove_file(&rearmed).map_err(|error| StorageError::file("removing", &rearmed, &error))?;
-        sync_dir(dir)?;
-    }
-    Ok(())
+/// A start with `--force-new-cluster`.
+pub struct Forcing {
+    dir: PathBuf,
+    /// The recovery, unless the node has no other members to leave, or the flag has been applied before.
+    pub plan: Option<Plan>,
 }
 
-async fn apply_force(dir: &Path, id: NodeId, is_rearmed: bool) -> Result<(), RecoveryError> {
+impl Forcing {
+    /// Plans to make the node in `dir` the only member of a new cluster, creating the directory for node `id` if it is
+    /// missing. If the node is already alone or in no cluster, only records the request. Plans nothing if the request was
+    /// recorded before, unless it was [rearmed](rearm_force) since.
+    ///
+    /// # Errors
+    /// [`RecoveryError`] if the directory is unusable.
+    pub fn plan(dir: &Path, id: NodeId) -> Result<Self, RecoveryError> {
+        Ok(Self { dir: dir.to_owned(), plan: plan_force(dir, id, dir.join(FORCE_REARMED).exists())? })
+    }
+
+    /// Executes the plan. The flag then has no effect until it is rearmed.
+    ///
+    /// # Errors
+    /// [`RecoveryError`] if the recovery fails.
+    pub async fn execute(self) -> Result<(), RecoveryError> {
+        if let Some(plan) = &self.plan {
+            recover_alone(plan).await?;
+        }
+
+        let rearmed = self.dir.join(FORCE_REARMED);
+        if rearmed.exists() {
+            fs::remove_file(&rearmed).map_err(|error| StorageError::file("removing", &rearmed, &error))?;
+            sync_dir(&self.dir)?;
+        }
+        Ok(())
+    }
+}
+
+fn plan_force(dir: &Path, id: NodeId, is_rearmed: bool) -> Result<Option<Plan>, RecoveryError> {
     // Claim it before recording the request, which would leave a restored directory bound to another node id.
     claim_restored(dir, id)?;
     let data = match DataDir::open_stopped(dir) {
@@ -53,11 +73,13 @@ async fn apply_force(dir: &Path, id: NodeId, is_rearmed: bool) -> Result<(), Rec
     };
 
     // The flag may stay in the node's start command, and other members may join before the next start.
-    let Some(cluster_state) = data.cluster_state() else { return Ok(data.mark_sole_member()?) };
+    let Some(cluster_state) = data.cluster_state() else {
+        return Ok(data.mark_sole_member().map(|()| None)?);
+    };
     let mut report = DataDirReport::inspect(&data)?;
     report.correct_single_bit(&data)?;
     if report.members().len() < 2 && !data.is_recovery_incomplete() {
-        return Ok(data.mark_sole_member()?);
+        return Ok(data.mark_sole_member().map(|()| None)?);
     }
 
     // Applying it again would abandon the members that have joined since, even on an automatic restart.
@@ -68,12 +90,15 @@ async fn apply_force(dir: &Path, id: NodeId, is_rearmed: bool) -> Result<(), Rec
             advice,
             "ignoring --force-new-cluster: already applied at an earlier start"
         );
-        return Ok(());
+        return Ok(None);
     }
 
     // Recover as `kvorum recover` does, with this directory as the only survivor.
-    let plan = Plan::new(vec![Survivor { data: Arc::new(data), cluster_state, report }])?;
-    let Recovered { revision, bumped, warnings, .. } = execute(&plan, Options::default()).await?;
+    Plan::new(vec![Survivor { data: Arc::new(data), cluster_state, report }]).map(Some)
+}
+
+async fn recover_alone(plan: &Plan) -> Result<(), RecoveryError> {
+    let Recovered { revision, bumped, warnings, .. } = execute(plan, Options::default()).await?;
 
     tracing::warn!(
         code = "new_cluster_forced",

@@ -8,6 +8,7 @@
 //! - [`plan()`] chooses the most up-to-date surviving node, and [`execute()`] applies the rest of its log.
 //!   `data_loss.rs` decides whether acknowledged writes may be missing, `archive_check.rs` whether the archive has them,
 //!   and `running_quorum.rs` whether the quorum is lost at all.
+//! - Until the new cluster has served, each start looks for the old one (`old_cluster.rs`).
 //!
 //! A new cluster's revision is bumped far above any that clients can have seen, and everything before it is
 //! compacted. Otherwise revisions would be reused, and a watcher resuming from a remembered revision would
@@ -21,6 +22,8 @@
 pub mod archive_check;
 pub mod leases;
 pub mod new_cluster;
+#[cfg(not(feature = "simulation"))]
+pub mod quorum_wait;
 pub mod restore;
 #[cfg(not(feature = "simulation"))]
 pub mod running_quorum;
@@ -31,6 +34,7 @@ mod error;
 mod execute;
 mod force;
 mod merge_logs;
+mod old_cluster;
 mod plan;
 mod revision_bump;
 pub(crate) mod seal;
@@ -39,7 +43,8 @@ mod survivor;
 pub use self::data_loss::Risk;
 pub use self::error::RecoveryError;
 pub use self::execute::{Options, Recovered, execute};
-pub use self::force::{force_single_member, rearm_force};
+pub use self::force::{Forcing, rearm_force};
+pub use self::old_cluster::OldCluster;
 pub use self::plan::{Inspection, Plan, Sealed, plan};
 pub use self::restore::restore;
 pub use self::survivor::Survivor;

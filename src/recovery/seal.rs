@@ -9,7 +9,7 @@ use kvorum_mvcc::Store;
 use super::leases::{bump_revision, retire_leases};
 use super::revision_bump::unseen_revision;
 use crate::store::data_dir::force_new_cluster_at_start;
-use crate::store::lineage::{ReplacedCluster, set_former_archive};
+use crate::store::lineage::{ReplacedCluster, set_former_archive, set_restored_from};
 
 /// How a new cluster follows the one whose state it starts from.
 pub(crate) struct Succession<'a> {
@@ -44,6 +44,7 @@ pub(crate) fn seal(
     succession: Succession<'_>,
 ) -> Result<i64, StorageError> {
     let Succession { former_archive, replaced, may_lack_writes, revisions } = succession;
+    set_restored_from(store, replaced.is_some())?;
     if may_lack_writes {
         retire_leases(store)?;
     }

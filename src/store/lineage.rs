@@ -17,6 +17,8 @@ const FORMER_ARCHIVE_KEY: &str = "former";
 const ROOT_CLUSTER_KEY: &str = "root";
 /// Metadata key of the [`ReplacedCluster`]s, as JSON.
 const REPLACED_KEY: &str = "replaced";
+/// Metadata key that identifies the state that a restore has started this cluster from.
+const RESTORED_FROM_KEY: &str = "restored_from";
 const FORMER_VERSION: u8 = 1;
 
 /// A cluster that a recovery has replaced.
@@ -86,6 +88,26 @@ pub fn former_archive(store: &Store) -> Result<Option<String>, StorageError> {
 /// [`StorageError`] if storage fails or the value cannot be decoded.
 pub fn root_cluster(store: &Store) -> Result<Option<String>, StorageError> {
     read_name(store, ROOT_CLUSTER_KEY)
+}
+
+/// Records that a new cluster is restored from the current state of `store`, unless it `is_recovered`.
+///
+/// # Errors
+/// [`StorageError`] if storage fails.
+pub fn set_restored_from(store: &Store, is_recovered: bool) -> Result<(), StorageError> {
+    let (revision, hash) = store.state_hash();
+    let source = if is_recovered { String::new() } else { format!("{revision}-{hash:016x}") };
+    let mut session = store.begin();
+    session.set_meta(RESTORED_FROM_KEY, versioned(FORMER_VERSION, &source));
+    session.commit().map(drop)
+}
+
+/// Returns a name that is the same in all clusters that were restored from one snapshot, if this cluster was restored.
+///
+/// # Errors
+/// [`StorageError`] if storage fails or the value cannot be decoded.
+pub fn restored_from(store: &Store) -> Result<Option<String>, StorageError> {
+    read_name(store, RESTORED_FROM_KEY)
 }
 
 /// Returns the cluster id in the name of an `archive`, which has a suffix if it is a later timeline.

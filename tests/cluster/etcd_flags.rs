@@ -1,6 +1,7 @@
 //! Tests nodes started with etcd's flags: each with the same `--initial-cluster`, in any order.
 
 mod bitnami_volume;
+mod force;
 mod relative_dir;
 mod root_password;
 

@@ -70,6 +70,8 @@ mod membership;
 #[cfg(test)]
 mod migrate;
 #[cfg(test)]
+mod old_cluster;
+#[cfg(test)]
 mod ordinary_loads;
 #[cfg(test)]
 mod partition;

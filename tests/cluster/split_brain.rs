@@ -11,7 +11,7 @@ use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
 
 /// Starts three nodes that list each other. Returns them and a backup file.
-async fn cluster_with_backup() -> (TestCluster, String) {
+pub(crate) async fn cluster_with_backup() -> (TestCluster, String) {
     let mut cluster = Builder::new().bootstrap(3).await;
     let (file, addrs) = (cluster.nodes[&1].data_dir().with_extension("backup"), cluster.addrs());
     cluster.put(1, "k", "v").await.ok();
@@ -25,11 +25,15 @@ async fn cluster_with_backup() -> (TestCluster, String) {
 
 /// Replaces the data of the stopped node `id` with the backup `file`, and starts it.
 pub(crate) async fn restore(cluster: &mut TestCluster, id: NodeId, file: &str) {
+    restore_without_starting(cluster, id, file).await;
+    cluster.node(id).start().await;
+}
+
+pub(crate) async fn restore_without_starting(cluster: &TestCluster, id: NodeId, file: &str) {
     let data = cluster.nodes[&id].data_dir();
     fs::remove_dir_all(&data).unwrap();
     let restore = ["restore", "--from", file, "--id", &id.to_string(), "--data-dir", data.to_str().unwrap()];
     Cli::new(cluster).ok(&restore).await;
-    cluster.node(id).start().await;
 }
 
 /// Waits until `/ready` and the metric of node `id` have these values.

@@ -24,7 +24,8 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory as _, Parser};
 use kvorum::exit::{exit_immediately, exit_with_signal, reset_signal};
 use kvorum::node::sd_notify::{self, Notification};
-use kvorum::node::{StartError, Startup, with_liveness};
+use kvorum::node::{StartError, Startup, force_new_cluster};
+use kvorum::recovery::rearm_force;
 use kvorum::store::data_dir::DataDirError;
 use kvorum::store::exit_on_failure;
 use kvorum::{Node, start_node, takeover};
@@ -243,17 +244,9 @@ fn run_as_etcd(options: Vec<OsString>) -> ExitCode {
         return ExitCode::from(FAILED);
     }
 
-    // Apply --force-new-cluster. A start without the flag lets it take effect again later.
+    // A start without --force-new-cluster lets it take effect again later. A full disk must not prevent that start.
     let Launch { config, forces_new_cluster, etcd_dir, .. } = launch;
-    if forces_new_cluster
-        && let Err(reason) =
-            with_liveness(&config, "forcing a new cluster", || offline::force_new_cluster(&config))
-    {
-        tracing::error!(code = "force_new_cluster_failed", error = %reason, "failed to force a new cluster");
-        return ExitCode::from(FAILED);
-    }
-    // A full disk must not prevent the start.
-    if !forces_new_cluster && let Err(reason) = offline::rearm_force_new_cluster(&config) {
+    if !forces_new_cluster && let Err(reason) = rearm_force(&config.data_dir) {
         tracing::warn!(
             code = "metadata_write_failed",
             error = %reason,
@@ -261,7 +254,7 @@ fn run_as_etcd(options: Vec<OsString>) -> ExitCode {
         );
     }
 
-    run(&config, etcd_dir)
+    run(&config, etcd_dir, forces_new_cluster)
 }
 
 /// Runs the TCP gateway until a signal stops it, closing its connections.
@@ -321,11 +314,11 @@ fn serve(args: ServeArgs) -> ExitCode {
     if let Err(error) = logging::init(config.logging.log_format, &config.logging.log_filter) {
         return fail(USAGE, &error);
     }
-    run(&config, None)
+    run(&config, None, false)
 }
 
 /// Runs a node until it stops. `etcd_dir` keeps etcd's database locked until the node holds that lock.
-fn run(config: &Config, etcd_dir: Option<EtcdDir>) -> ExitCode {
+fn run(config: &Config, etcd_dir: Option<EtcdDir>, forces_new_cluster: bool) -> ExitCode {
     kvorum_core::mutants::announce();
     kvorum_core::fd_limit::raise_limit();
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -347,6 +340,9 @@ fn run(config: &Config, etcd_dir: Option<EtcdDir>) -> ExitCode {
         let starting = {
             let config = config.clone();
             sd_notify::with_timeout_extension(tokio::task::spawn_blocking(move || {
+                if forces_new_cluster {
+                    force_new_cluster(&config)?;
+                }
                 start_node(&config, exit_on_failure())
             }))
         };
@@ -372,6 +368,10 @@ fn run(config: &Config, etcd_dir: Option<EtcdDir>) -> ExitCode {
                     "restart required for repair"
                 );
                 restart(config, signals).await
+            }
+            Ok(Err(StartError::Force(error))) => {
+                tracing::error!(code = "force_new_cluster_failed", %error, "failed to force a new cluster");
+                exit_immediately(FAILED)
             }
             Ok(Err(error)) => {
                 let error = error.with_advice();

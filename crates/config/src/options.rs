@@ -106,8 +106,8 @@ options! {
     #[arg(env = "KVORUM_JOIN_AS", value_name = "ROLE", help_heading = NODE)]
     join_as: JoinAs = Some(JoinAs::Voter);
 
-    /// Stay ready after a restore or a recovery, even while a listed peer serves the cluster that this one
-    /// replaces (default false)
+    /// Start and stay ready after a restore or a recovery, even while a listed peer serves the cluster that this
+    /// one replaces (default false)
     #[arg(env = "KVORUM_ALLOW_SPLIT_BRAIN", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = NODE)]
     allow_split_brain: bool = Some(false);
 

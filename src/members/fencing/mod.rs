@@ -207,7 +207,7 @@ fn fence_by(
     let is_at_own_addr = membership.addrs.get(&peer.node_id).is_some_and(|known| known == addr);
     // The survivor was a voter as far as it knew, but the later of the two memberships decides.
     let was_voter = membership.is_voter(replaced.survivor) || replaced.membership_index > membership.index;
-    // `recover` has made sure that no quorum is running, but only among the members that it knew.
+    // The survivor has made sure that no quorum is running, but only among the members that it knew.
     let was_checked = replaced.members.contains(&node);
     let may_fence = is_at_own_addr && ((was_voter && was_checked) || replaced.is_explicit);
     may_fence.then(|| Fence { node_id: peer.node_id, addr: addr.to_owned(), cluster_id })

@@ -21,7 +21,9 @@ use crate::openraft_network::{JoinError, Transport, peer_key};
 use crate::store::Level;
 use crate::store::data_dir::membership_cache::CachedMembership;
 use crate::store::data_dir::{ClusterId, LogPosition};
-use crate::store::lineage::{ReplacedCluster, cluster_of, former_archive, replaced_clusters, root_cluster};
+use crate::store::lineage::{
+    ReplacedCluster, cluster_of, former_archive, replaced_clusters, restored_from, root_cluster,
+};
 
 /// The request of a handshake.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,6 +118,9 @@ pub struct HandshakeResponse {
     /// Where its cluster's data came from. Absent unless that was restored or recovered from a Kvorum cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
+    /// Identifies the snapshot that its cluster was restored from, if it was.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_from: Option<String>,
     /// The clusters that its own has replaced through recoveries.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaced: Vec<ReplacedCluster>,
@@ -225,6 +230,7 @@ impl Peers {
             bootstrap_addr: (!initialized && would_vote).then(|| self.node.addrs.advertise.clone()),
             bootstrap_started: !initialized && cluster_state.is_some_and(|it| !it.joined),
             origin: self.origin(),
+            restored_from: restored_from(&self.node.state_machine.mvcc()).unwrap_or_default(),
             replaced: self.replaced(),
             replaced_proof: None,
         };

@@ -5,6 +5,7 @@
 //! DATA/IDENTITY          format version, node id, cluster id (JSON)
 //! DATA/IDENTITY.old      identity before a recovery or a forced new cluster; marks that one happened
 //! DATA/committed-revision  where the revision gap of the last recovery begins
+//! DATA/old-cluster.json  present until a restored or recovered node has served once
 //! DATA/FENCED            present if the node's cluster was replaced; `FENCED.lifted-ID` once that is lifted
 //! DATA/BALLAST           optional: reserved space, released to start on a full disk
 //! DATA/BALLAST.flush     optional: reserved space, released to flush a large write buffer

@@ -326,8 +326,16 @@ pub fn is_auth_disabled(data: &DataDir) -> bool {
 /// # Errors
 /// [`StorageError`] if the state is corrupt or unreadable.
 pub fn stored_auth_store(data: &DataDir) -> Result<AuthStore, StorageError> {
-    let Some(number) = generation::current(&data.state())? else { return Ok(AuthStore::default()) };
-    load_auth_store(&Store::open_read_only(&generation::dir(&data.state(), number), &INSPECT_OPTIONS)?)
+    stored_state(data)?.map_or_else(|| Ok(AuthStore::default()), |store| load_auth_store(&store))
+}
+
+/// Opens the state in `data`, if it has one, without changing a file.
+///
+/// # Errors
+/// [`StorageError`] if the state is corrupt or unreadable.
+pub fn stored_state(data: &DataDir) -> Result<Option<Store>, StorageError> {
+    let Some(number) = generation::current(&data.state())? else { return Ok(None) };
+    Store::open_read_only(&generation::dir(&data.state(), number), &INSPECT_OPTIONS).map(Some)
 }
 
 /// Reads the applied membership in `data` without changing a file. A directory without a state has no members.
@@ -335,8 +343,7 @@ pub fn stored_auth_store(data: &DataDir) -> Result<AuthStore, StorageError> {
 /// # Errors
 /// [`StorageError`] if the state is corrupt or unreadable.
 pub fn stored_membership(data: &DataDir) -> Result<CachedMembership, StorageError> {
-    let Some(number) = generation::current(&data.state())? else { return Ok(CachedMembership::default()) };
-    let store = Store::open_read_only(&generation::dir(&data.state(), number), &INSPECT_OPTIONS)?;
+    let Some(store) = stored_state(data)? else { return Ok(CachedMembership::default()) };
     Ok(CachedMembership::from_membership(&Applied::load(&store)?.membership))
 }
 

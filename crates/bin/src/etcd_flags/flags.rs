@@ -100,7 +100,7 @@ flags! {
     "discovery-srv": Text, Supported("the domain whose DNS SRV records list the initial members");
     "discovery-srv-name": Text, Supported("a suffix for the service name of those records");
     "force-new-cluster": Bool,
-        Supported("form a one-member cluster and bump the revision, unless the previous start had the flag too");
+        Supported("form a one-member cluster and bump the revision, unless the previous start had the flag too; waits while the old cluster has a quorum");
     "cert-file" "key-file": Text, Supported("the TLS certificate presented to clients, and its key");
     "trusted-ca-file": Text, Supported("the CAs that sign client certificates; the system's by default");
     "client-cert-auth": Bool, Supported("authenticate clients by their certificates");

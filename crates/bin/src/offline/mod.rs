@@ -14,14 +14,7 @@ mod runtime;
 mod tests;
 mod unfence;
 
-use kvorum::node::Startup;
-use kvorum::recovery::{self};
-use kvorum::store::data_dir::{DataDir, DataDirError};
-use kvorum::takeover;
-use kvorum_config::Config;
-
 use self::report::{FAILED, USAGE, report, report_error};
-use self::runtime::block_on;
 
 pub(crate) use recover::{HELP as RECOVER_HELP, RecoverArgs};
 pub(crate) use restore::{HELP as RESTORE_HELP, RestoreArgs};
@@ -55,32 +48,4 @@ pub(crate) fn recover(args: &RecoverArgs) -> u8 {
 /// Runs `kvorum unfence`, prints the result and returns the exit code.
 pub(crate) fn unfence(args: &UnfenceArgs) -> u8 {
     report(args.output.format, unfence::unfence(args))
-}
-
-/// Turns a stopped node into a single-member cluster at its next start, keeping its data, like etcd's
-/// `--force-new-cluster`. It takes effect only once while the flag stays: a node that was already alone, or
-/// in no cluster, keeps the members that join later. Creates the data directory if it is missing.
-///
-/// # Errors
-/// A message with the cause and what to do.
-pub(crate) fn force_new_cluster(config: &Config) -> Result<(), String> {
-    takeover::prepare(config, &Startup).map_err(|error| error.to_string())?;
-    // Find the log first. The recovery handles or reports any other problem.
-    if let Some(wal_dir) = config.etcd.as_ref().and_then(|etcd| etcd.wal_dir.as_deref())
-        && let Err(DataDirError::WalDir(error)) =
-            DataDir::open_with_wal_dir(&config.data_dir, config.id, Some(wal_dir))
-    {
-        return Err(error.to_string());
-    }
-    block_on(recovery::force_single_member(&config.data_dir, config.id))
-        .flatten()
-        .map_err(|error| error.to_string())
-}
-
-/// Records a start without `--force-new-cluster`, after which the flag takes effect again.
-///
-/// # Errors
-/// A message with the cause.
-pub(crate) fn rearm_force_new_cluster(config: &Config) -> Result<(), String> {
-    recovery::rearm_force(&config.data_dir).map_err(|error| error.to_string())
 }

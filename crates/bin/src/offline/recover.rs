@@ -52,7 +52,7 @@ pub(crate) struct RecoverArgs {
     /// The node's configuration file, with which the other members and the archive are contacted
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Recover even if a quorum of the old cluster is running
+    /// Recover, and let the node start, even if a quorum of the old cluster is running
     #[arg(long)]
     force: bool,
     /// Fence the old members even if the recovered node was a learner, or did not know them yet
@@ -89,7 +89,11 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, RecoveryError> {
         return Err(objection);
     }
 
-    let options = Options { fence: args.fence, is_behind_archive: findings.archive_ahead() == Some(true) };
+    let options = Options {
+        fence: args.fence,
+        is_behind_archive: findings.archive_ahead() == Some(true),
+        replaces_running: args.force,
+    };
     let recovered = block_on(recovery::execute(&plan, options))??;
     let mut report = with_outcome(Report { lines, json }, plan.chosen(), recovered, args.fence);
     if args.force && !args.fence {

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use clap::Command as Line;
 use kvorum::backups::etcd_import::ENGINE_OPTIONS;
+use kvorum::node::force_new_cluster;
 use kvorum::recovery::RecoveryError;
 use kvorum::recovery::new_cluster::adopt_state;
 use kvorum::service::Consistency;
@@ -21,6 +22,7 @@ use kvorum::store::log::codec::{LeaderId, Payload};
 use kvorum::store::{FatalHook, LogOptions, RocksLogStore};
 use kvorum::{Entry, LogId, Member, Membership};
 use kvorum_backup_format::Header;
+use kvorum_config::Config;
 use kvorum_core::NodeId;
 use kvorum_core::command::Command;
 use kvorum_mvcc::{Lease, Store};
