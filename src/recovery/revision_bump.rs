@@ -32,7 +32,7 @@ pub(super) fn revision_warnings(revision: i64) -> Vec<String> {
     warnings
 }
 
-fn unix_time() -> Duration {
+pub(super) fn unix_time() -> Duration {
     #[expect(clippy::disallowed_methods, reason = "replicas never run this; they receive its result")]
     let now = SystemTime::now();
     now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()

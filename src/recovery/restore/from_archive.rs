@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use kvorum_archive::{Archive, Key, Position, Target, Window};
 use kvorum_core::error::StorageError;
@@ -13,8 +14,12 @@ use super::select_cluster;
 use super::spec::SourceSpec;
 use crate::backups::etcd_import::ENGINE_OPTIONS;
 use crate::recovery::error::{RecoveryError, source_error};
+use crate::recovery::revision_bump::unix_time;
 use crate::store::data_dir::create_dir;
 use crate::store::replay::{self, ReplayError, Replayed, Until, UntimedInterval};
+
+/// How far the clock of whoever names a time may be ahead of this machine's.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 
 /// Receives the bytes that have been read from an archive, and their total.
 pub type Progress<'a> = &'a (dyn Fn(u64, u64) + Send + Sync);
@@ -91,7 +96,11 @@ impl ArchiveSource {
         let runtime = Runtime::new().map_err(source_error)?;
         let archive = runtime.block_on(async {
             let target = Target::open(location, key).map_err(source_error)?;
-            select_cluster::select_cluster(&target, args, until).await
+            let archive = select_cluster::select_cluster(&target, args, until).await?;
+            if let Until::Time(time_ms) = until {
+                ensure_not_in_future(&archive, time_ms).await?;
+            }
+            Ok::<_, RecoveryError>(archive)
         })?;
         Ok(Self {
             archive,
@@ -141,6 +150,20 @@ impl ArchiveSource {
             &ENGINE_OPTIONS,
         ))
     }
+}
+
+/// Rejects a time that has not come yet, such as a local time east of Greenwich. It would select the latest state, with
+/// the damage that the restore is meant to undo. A time within the archive has come, whatever this machine's clock says.
+async fn ensure_not_in_future(archive: &Archive, time_ms: u64) -> Result<(), RecoveryError> {
+    if u128::from(time_ms) <= (unix_time() + MAX_CLOCK_SKEW).as_millis() {
+        return Ok(());
+    }
+    let (end, _) = replay::end_of(archive).await.map_err(source_error)?;
+    if end.is_some_and(|end| time_ms <= end.time_ms) {
+        return Ok(());
+    }
+    let hint = "times are UTC unless followed by an offset such as +01:00; `restore` takes a revision as --to-revision";
+    Err(RecoveryError::new("invalid_input", format!("{} is in the future", format_time(time_ms))).hint(hint))
 }
 
 /// Warns that the state at `revision` may lack the changes of `interval`, and says how to get them.

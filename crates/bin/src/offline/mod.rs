@@ -14,6 +14,8 @@ mod runtime;
 mod tests;
 mod unfence;
 
+use kvorum::recovery::RecoveryError;
+
 use self::report::{FAILED, USAGE, report, report_error};
 
 pub(crate) use recover::{HELP as RECOVER_HELP, RecoverArgs};
@@ -25,7 +27,10 @@ pub(crate) fn restore(args: &RestoreArgs) -> u8 {
     if let Err(error) = args.check() {
         return report_error(args.form(), &error, USAGE);
     }
-    report(args.form(), restore::restore(args))
+    match restore::restore(args) {
+        Err(error) => report_error(args.form(), &error, source_exit_code(&error)),
+        restored => report(args.form(), restored),
+    }
 }
 
 /// Opens the archive that a client command names, if any. Blocks until it is ready.
@@ -36,8 +41,13 @@ pub(crate) fn open_archive(command: &mut kvorum_cli::Command) -> Result<(), u8> 
     let form = command.format();
     command.open_stored(|archive, moment| {
         archive_reader::open(&archive_reader::source_spec(archive, moment))
-            .map_err(|error| report_error(form, &error, FAILED))
+            .map_err(|error| report_error(form, &error, source_exit_code(&error)))
     })
+}
+
+/// Returns the exit code for a source that cannot be restored. Some mistakes in the command line only show in the source.
+fn source_exit_code(error: &RecoveryError) -> u8 {
+    if error.code == "invalid_input" { USAGE } else { FAILED }
 }
 
 /// Runs `kvorum recover`, prints the result and returns the exit code.

@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 use clap::Command as Line;
 use kvorum::backups::etcd_import::ENGINE_OPTIONS;
 use kvorum::node::force_new_cluster;
-use kvorum::recovery::RecoveryError;
 use kvorum::recovery::new_cluster::adopt_state;
 use kvorum::service::Consistency;
 use kvorum::store::data_dir::{ClusterId, DataDir, EtcdFiles, LogPosition, force_new_cluster_at_start};

@@ -13,8 +13,8 @@ use super::*;
 
 const ONE: &str = "00000000000000ab";
 const OTHER: &str = "00000000000000cd";
-/// 2030-01-01 12:00:00 UTC.
-const NOON: u64 = 1_893_499_200_000;
+/// 2020-01-01 12:00:00 UTC.
+const NOON: u64 = 1_577_880_000_000;
 
 /// Writes an archive to `dir/target` for a cluster that sets the keys `a` and `b` alternately at revisions 2
 /// to 11, one per second from `start_ms`.
@@ -91,19 +91,19 @@ async fn ship_with(archive: &Archive, store: &Store, count: u64, edit: impl FnOn
 fn archive_restores_to_point_in_time() {
     let dir = tempfile::tempdir().unwrap();
     let (target, data_dir) = (write_archive(dir.path(), ONE, NOON), dir.path().join("data"));
-    let from = ["--from", text(&target), "--at", "2030-01-01 12:00:03.5"];
+    let from = ["--from", text(&target), "--at", "2020-01-01 12:00:03.5"];
 
     let Report { lines, json } = restored(&[&from[..], &["--dry-run"]].concat()).unwrap();
     let fields = ["revision", "time_ms", "last_revision", "revisions_omitted", "keys_omitted"];
     let expected = json!([4, NOON + 3_000, 11, 7, 2]);
     assert_eq!(json!(fields.map(|name| &json[name])), expected, "{lines:?}");
     assert_eq!(json["verified_changes"], 3);
-    let newest = format!("cluster {ONE}, revision 11 at 2030-01-01 12:00:10 UTC");
+    let newest = format!("cluster {ONE}, revision 11 at 2020-01-01 12:00:10 UTC");
     assert!(lines[0].contains(&newest), "{lines:?}");
-    assert_eq!(lines[1], "restored: revision 4 at 2030-01-01 12:00:03 UTC, 2 keys");
+    assert_eq!(lines[1], "restored: revision 4 at 2020-01-01 12:00:03 UTC, 2 keys");
     let Report { lines, .. } =
         restored(&["--from", text(&target), "--to-revision", "2", "--dry-run"]).unwrap();
-    assert_eq!(lines[1], "restored: revision 2 at 2030-01-01 12:00:01 UTC, 1 key");
+    assert_eq!(lines[1], "restored: revision 2 at 2020-01-01 12:00:01 UTC, 1 key");
 
     let Report { json, .. } = restored(&[&from[..], &["--data-dir", text(&data_dir)]].concat()).unwrap();
     let fields = ["source", "cluster_id", "revision", "keys_omitted"].map(|name| &json[name]);
@@ -133,19 +133,19 @@ fn restore_and_dry_run_name_an_interval_without_times() {
     }
 
     let data_dir = dir.path().join("data");
-    let within = ["--from", text(&target), "--at", "2030-01-01 12:00:19"];
+    let within = ["--from", text(&target), "--at", "2020-01-01 12:00:19"];
     for mode in [&["--dry-run"][..], &["--data-dir", text(&data_dir)]] {
         let Report { lines, json } = restored(&[&within[..], mode].concat()).unwrap();
         let note = json["warnings"][0].as_str().unwrap();
         assert_eq!(json["revision"], 12);
-        assert!(note.contains("between 2030-01-01 12:00:11 UTC and 2030-01-01 12:00:29 UTC"), "{note}");
+        assert!(note.contains("between 2020-01-01 12:00:11 UTC and 2020-01-01 12:00:29 UTC"), "{note}");
         assert!(note.contains("from 12 to 30, with --to-revision"), "{note}");
         assert!(lines.contains(&format!("note: {note}")), "{lines:?}");
     }
     let undo = archive_reader::ArchiveReader::open(&spec(&within)).unwrap();
     assert!(undo.origin().contains("has no times"), "{}", undo.origin());
 
-    for (target_option, revision) in [(["--at", "2030-01-01 12:00:29"], 30), (["--to-revision", "21"], 21)] {
+    for (target_option, revision) in [(["--at", "2020-01-01 12:00:29"], 30), (["--to-revision", "21"], 21)] {
         let json =
             restored(&[&["--from", text(&target), "--dry-run"][..], &target_option].concat()).unwrap().json;
         assert_eq!(json!([json["revision"], json["warnings"]]), json!([revision, []]));
@@ -166,7 +166,7 @@ fn lost_segment_error_offers_a_revision_that_can_be_restored() {
         fs::remove_file(log.join(&names(&log)[lost])).unwrap();
 
         let dry_run = |more: &[&str]| restored(&[&["--from", text(&target), "--dry-run"], more].concat());
-        for more in [&[][..], &["--at", "2030-01-01 12:01:00"]] {
+        for more in [&[][..], &["--at", "2020-01-01 12:01:00"]] {
             let hint = dry_run(more).unwrap_err().hint.unwrap();
             assert!(hint.ends_with(&format!("--to-revision {offered}")), "{lost}: {hint}");
         }
@@ -211,19 +211,19 @@ fn new_cluster_next_to_lost_one_requires_explicit_choice() {
     write_archive(dir.path(), OTHER, NOON + 20_000);
     let rejected = |rejected: Result<String, RecoveryError>| {
         let RecoveryError { message, hint, .. } = rejected.unwrap_err();
-        assert!(message.contains(&format!("{ONE}: from 2030-01-01 12:00:00 UTC")), "{message}");
-        assert!(message.contains(&format!("{OTHER}: from 2030-01-01 12:00:20 UTC")), "{message}");
+        assert!(message.contains(&format!("{ONE}: from 2020-01-01 12:00:00 UTC")), "{message}");
+        assert!(message.contains(&format!("{OTHER}: from 2020-01-01 12:00:20 UTC")), "{message}");
         let dry_run = format!("kvorum restore --from {} --cluster {ONE} --dry-run", text(&target));
         assert!(hint.unwrap().contains(&dry_run));
     };
     // Both have that revision, and the lost cluster is also a candidate for the later time.
-    for more in [&[][..], &["--to-revision", "5"], &["--at", "2030-01-01 12:00:25"]] {
+    for more in [&[][..], &["--to-revision", "5"], &["--at", "2020-01-01 12:00:25"]] {
         rejected(chosen(&target, more));
         rejected(chosen_for_undo(&target, OTHER, more));
     }
     assert_eq!(chosen(&target, &["--cluster", ONE]).unwrap(), ONE);
-    assert_eq!(chosen(&target, &["--at", "2030-01-01 12:00:02"]).unwrap(), ONE, "the other had not started");
-    assert_eq!(chosen_for_undo(&target, OTHER, &["--at", "2030-01-01 12:00:02"]).unwrap(), ONE);
+    assert_eq!(chosen(&target, &["--at", "2020-01-01 12:00:02"]).unwrap(), ONE, "the other had not started");
+    assert_eq!(chosen_for_undo(&target, OTHER, &["--at", "2020-01-01 12:00:02"]).unwrap(), ONE);
     let unknown = chosen(&target, &["--cluster", "00000000000000ef"]).unwrap_err();
     assert!(unknown.message.contains("no archive of cluster"), "{unknown:?}");
 }
@@ -236,15 +236,15 @@ fn restore_selects_ancestor_that_covers_requested_time() {
     let archives = Target::open(text(&target), None).unwrap();
     run(archives.archive(OTHER).record_predecessor(ONE)).unwrap();
     assert_eq!(chosen(&target, &[]).unwrap(), OTHER);
-    assert_eq!(chosen(&target, &["--at", "2030-01-01 12:00:02"]).unwrap(), ONE);
-    assert_eq!(chosen(&target, &["--at", "2030-01-01 12:00:15"]).unwrap(), OTHER);
-    chosen(&target, &["--at", "2030-01-01 12:00:09"]).unwrap_err();
+    assert_eq!(chosen(&target, &["--at", "2020-01-01 12:00:02"]).unwrap(), ONE);
+    assert_eq!(chosen(&target, &["--at", "2020-01-01 12:00:15"]).unwrap(), OTHER);
+    chosen(&target, &["--at", "2020-01-01 12:00:09"]).unwrap_err();
 
     // A running cluster gets keys from its own history, as far back as that goes.
-    for more in [&[][..], &["--to-revision", "5"], &["--at", "2030-01-01 12:00:09"]] {
+    for more in [&[][..], &["--to-revision", "5"], &["--at", "2020-01-01 12:00:09"]] {
         assert_eq!(chosen_for_undo(&target, ONE, more).unwrap(), ONE, "{more:?}");
     }
-    assert_eq!(chosen_for_undo(&target, OTHER, &["--at", "2030-01-01 12:00:02"]).unwrap(), ONE);
+    assert_eq!(chosen_for_undo(&target, OTHER, &["--at", "2020-01-01 12:00:02"]).unwrap(), ONE);
 
     // A cluster that keeps running for hours was not lost: the restore was only a trial.
     let store = Store::open(&dir.path().join("rest"), &ENGINE_OPTIONS).unwrap();
@@ -261,16 +261,16 @@ fn confirmed_timeline_is_selected_back_to_its_start() {
     let timeline = format!("{ONE}-0123abcd");
     let target = write_archive(dir.path(), ONE, NOON);
     write_archive(dir.path(), &timeline, NOON + 5_000);
-    for more in [&[][..], &["--at", "2030-01-01 12:00:12"]] {
+    for more in [&[][..], &["--at", "2020-01-01 12:00:12"]] {
         chosen(&target, more).unwrap_err();
         chosen_for_undo(&target, ONE, more).unwrap_err();
     }
     run(Target::open(text(&target), None).unwrap().archive(&timeline).confirm()).unwrap();
-    for more in [&[][..], &["--at", "2030-01-01 12:00:12"]] {
+    for more in [&[][..], &["--at", "2020-01-01 12:00:12"]] {
         assert_eq!(chosen(&target, more).unwrap(), timeline);
         assert_eq!(chosen_for_undo(&target, ONE, more).unwrap(), timeline);
     }
-    let before = chosen(&target, &["--at", "2030-01-01 12:00:02"]).unwrap_err();
+    let before = chosen(&target, &["--at", "2020-01-01 12:00:02"]).unwrap_err();
     assert!(before.message.contains(&format!("{ONE}: from")), "{before:?}");
 }
 
@@ -296,12 +296,30 @@ fn unavailable_time_error_names_available_range() {
         assert!(!data_dir.exists());
         rejected.hint.unwrap()
     };
-    let early = hint(&target, "2030-01-01 11:59:59");
-    assert!(early.contains("2030-01-01 12:00:00 UTC to 2030-01-01 12:00:10 UTC"), "{early}");
+    let early = hint(&target, "2020-01-01 11:59:59");
+    assert!(early.contains("2020-01-01 12:00:00 UTC to 2020-01-01 12:00:10 UTC"), "{early}");
     // A time after the end selects the latest state, with a warning.
-    let late = ["--from", text(&target), "--at", "2030-01-01 12:05:10", "--dry-run"];
+    let late = ["--from", text(&target), "--at", "2020-01-01 12:05:10", "--dry-run"];
     let warning = &restored(&late).unwrap().json["warnings"][0];
-    let age = "the archive ends at 2030-01-01 12:00:10 UTC, 5 min before the requested time";
+    let age = "the archive ends at 2020-01-01 12:00:10 UTC, 5 min before the requested time";
     assert_eq!(warning, age);
-    assert!(hint(&file, "2030-01-01 12:00:03").contains("--to-revision"));
+    assert!(hint(&file, "2020-01-01 12:00:03").contains("--to-revision"));
+}
+
+#[test]
+fn time_in_the_future_is_refused_unless_the_archive_has_reached_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let data_dir = dir.path().join("data");
+    // 2100-01-01 12:00:00 UTC, as if this machine's clock were behind.
+    let target = write_archive(dir.path(), ONE, 4_102_488_000_000);
+    let restore_at = |at| restored(&["--from", text(&target), "--at", at, "--data-dir", text(&data_dir)]);
+
+    // The second is a bumped revision.
+    for at in ["2100-01-01 13:00:03", "5193740728423"] {
+        let error = restore_at(at).unwrap_err();
+        assert!(error.message.ends_with("UTC is in the future") && !data_dir.exists(), "{error}");
+        assert_eq!(source_exit_code(&error), USAGE);
+        assert!(archive_reader::ArchiveReader::open(&spec(&["--from", text(&target), "--at", at])).is_err());
+    }
+    assert_eq!(restore_at("2100-01-01 12:00:03").unwrap().json["revision"], 4);
 }
