@@ -173,6 +173,24 @@ pub struct ImportSummary {
 }
 
 impl ImportSummary {
+    /// Describes the keys and leases that were skipped, if any were.
+    pub fn shortfall(&self) -> Option<String> {
+        let mut skipped = Vec::new();
+        if self.keys_skipped > 0 {
+            let keys = pluralize(self.keys_skipped as u64, "key");
+            skipped.push(format!(
+                "{keys} of over {KEY_BYTES_CEILING} bytes, or with a value of over {VALUE_BYTES_CEILING}"
+            ));
+        }
+        if self.leases_skipped > 0 {
+            skipped.push(format!(
+                "{} with an invalid ID, with any keys",
+                pluralize(self.leases_skipped as u64, "lease")
+            ));
+        }
+        (!skipped.is_empty()).then(|| format!("Kvorum cannot store {}", skipped.join(", nor ")))
+    }
+
     /// Returns a warning for each way in which the imported state differs from etcd's.
     pub fn warnings(&self) -> Vec<String> {
         let all = [

@@ -59,6 +59,15 @@ impl Replay {
         Some(format!("the archive ends at {}, {age} before the requested time", format_time(newest.time_ms)))
     }
 
+    /// Describes the changes that may precede the requested time and are missing, given the restored `auth_version`. An
+    /// interval without times hides none if it has no changes.
+    pub(super) fn shortfall(&self, auth_version: u64) -> Option<String> {
+        let Replayed { revision, untimed, .. } = self.replayed;
+        let interval = untimed?;
+        let has_changes = interval.last_revision > revision || interval.last_auth_version > auth_version;
+        has_changes.then(|| describe_untimed(interval, revision))
+    }
+
     /// Returns warnings for the operator.
     pub(super) fn warnings(&self) -> Vec<String> {
         let Replayed { base, revision, end_error, .. } = &self.replayed;
@@ -168,7 +177,7 @@ async fn ensure_not_in_future(archive: &Archive, time_ms: u64) -> Result<(), Rec
 
 /// Warns that the state at `revision` may lack the changes of `interval`, and says how to get them.
 fn describe_untimed(interval: UntimedInterval, revision: i64) -> String {
-    let UntimedInterval { from_ms, to_ms, last_revision } = interval;
+    let UntimedInterval { from_ms, to_ms, last_revision, .. } = interval;
     let from = format_time(from_ms);
     let to = format_time(to_ms.next_multiple_of(1_000));
     let by_revision = if last_revision > revision {

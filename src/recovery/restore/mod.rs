@@ -41,6 +41,8 @@ pub struct Destination {
     pub node_id: NodeId,
     /// Whether to verify everything, and then remove the result.
     pub is_dry_run: bool,
+    /// Whether the result may lack keys, leases or changes that the source has.
+    pub allows_incomplete: bool,
 }
 
 /// Summary of a restored state.
@@ -57,6 +59,8 @@ pub struct Restored {
     pub leased: LeasedKeys,
     /// Number of keys that differ from the source's latest state, if known.
     pub keys_omitted: Option<u64>,
+    /// Whether the state lacks something that was requested, as the warnings say.
+    pub is_incomplete: bool,
     /// Number of changes verified, in a dry run.
     pub verified: Option<u64>,
     /// The revision from which the new cluster continues.
@@ -72,7 +76,7 @@ pub struct Restored {
 /// Creates a data directory from the source in `spec`. Blocks, so it must not be called from an async task.
 ///
 /// # Errors
-/// [`RecoveryError`] if the source or the directory is unusable. Like a dry run, a failure leaves nothing behind.
+/// [`RecoveryError`] if the source or the directory is unusable, or the result would be incomplete. Like a dry run, a failure leaves nothing behind.
 pub fn restore(
     spec: &SourceSpec,
     destination: &Destination,
@@ -102,6 +106,14 @@ fn build(
     let store_dir = initial_store_dir(&staging.state());
     let RestoredState { store, origin, verified, keys_omitted } =
         source.stage(&store_dir, destination.is_dry_run, progress)?;
+    let shortfall = origin.shortfall(&store)?;
+    if let Some(shortfall) = &shortfall
+        && !destination.allows_incomplete
+    {
+        let error =
+            RecoveryError::new("restore_incomplete", format!("the restore would be incomplete: {shortfall}"));
+        return Err(error.hint("nothing was created; to restore the rest anyway, add --allow-incomplete"));
+    }
     store.close()?;
     complete_state(&staging.state())?;
 
@@ -134,6 +146,7 @@ fn build(
         keys,
         leased,
         keys_omitted,
+        is_incomplete: shortfall.is_some(),
         verified,
         bumped,
         auth_enabled,

@@ -5,6 +5,7 @@ use std::path::Path;
 use kvorum_archive::{Mark, Target};
 use kvorum_backup_format::Header;
 use kvorum_core::command::FEATURE_LEVEL;
+use kvorum_core::error::StorageError;
 use kvorum_mvcc::{OLDEST_REVISION, Store};
 
 use super::from_archive::{ArchiveSource, Progress, Replay};
@@ -13,6 +14,7 @@ use super::spec::SourceSpec;
 use crate::backups::etcd_import::ENGINE_OPTIONS;
 use crate::backups::etcd_import::{self, ChecksumPolicy, ImportSummary};
 use crate::recovery::error::{RecoveryError, source_error};
+use crate::store::apply::load_auth_store;
 use crate::store::data_dir::create_dir;
 use crate::store::repair::verify_state::verify_state_offline;
 use crate::store::replay::{Replayed, Times, Until};
@@ -126,6 +128,15 @@ impl Origin {
     /// Returns the replay result, if the source is an archive.
     pub fn replayed(&self) -> Option<&Replayed> {
         if let Self::Archive(replay) = self { Some(&replay.replayed) } else { None }
+    }
+
+    /// Describes what the source has, and the state in `store` lacks although it was requested.
+    pub(super) fn shortfall(&self, store: &Store) -> Result<Option<String>, StorageError> {
+        Ok(match self {
+            Self::Backup(_) => None,
+            Self::Etcd(summary) => summary.shortfall(),
+            Self::Archive(replay) => replay.shortfall(load_auth_store(store)?.version()),
+        })
     }
 
     /// Returns warnings about how the restored state differs from the original.

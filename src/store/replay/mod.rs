@@ -54,6 +54,8 @@ pub struct UntimedInterval {
     pub to_ms: u64,
     /// The revision at that time.
     pub last_revision: i64,
+    /// The version of the users and roles at that time, or zero if no sample has it.
+    pub last_auth_version: u64,
 }
 
 /// The result of a replay.

@@ -227,18 +227,21 @@ async fn untimed_interval(
     }
 
     // The samples of a node that is still catching up lack changes too, and its backlog can fill several segments.
-    let first_complete = |header: &SegmentHeader| {
-        header.samples.iter().find(|sample| sample.current_ms >= time_ms).map(Sample::mark)
-    };
+    let first_complete =
+        |header: &SegmentHeader| header.samples.iter().find(|sample| sample.current_ms >= time_ms).copied();
     let mut last = header.clone();
+    let mut sampled = header.samples.last().copied();
     let mut following = archive.segments(&header.end).await?.into_iter();
     while first_complete(&last).is_none()
         && let Some(next) = following.next()
         && let Ok(next) = segment_header(archive, &next).await
     {
+        sampled = next.samples.last().copied().or(sampled);
         last = next;
     }
 
-    let end = first_complete(&last).unwrap_or(last.end.mark());
-    Ok(Some(UntimedInterval { from_ms, to_ms: end.time_ms, last_revision: end.revision }))
+    let complete = first_complete(&last);
+    let end = complete.as_ref().map_or(last.end.mark(), Sample::mark);
+    let last_auth_version = complete.or(sampled).map_or(0, |sample| sample.auth_version);
+    Ok(Some(UntimedInterval { from_ms, to_ms: end.time_ms, last_revision: end.revision, last_auth_version }))
 }

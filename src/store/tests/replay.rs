@@ -296,15 +296,15 @@ async fn replay_to_a_time_reports_only_intervals_that_the_writer_has_not_followe
                 archived.archive_base().await;
             }
             archived.apply_to(35).await;
-            let revisions: BTreeMap<_, _> =
-                archived.samples.iter().map(|it| (it.time_ms, it.revision)).collect();
+            let samples: BTreeMap<_, _> = archived.samples.iter().map(|it| (it.time_ms, *it)).collect();
             edit(&mut archived.samples);
             archived.ship().await;
 
             let interval = to_ms.map(|to_ms| UntimedInterval {
                 from_ms: 10_000,
                 to_ms,
-                last_revision: revisions[&to_ms],
+                last_revision: samples[&to_ms].revision,
+                last_auth_version: samples[&to_ms].auth_version,
             });
             for (time_ms, expected) in [(13_000, None), (13_001, interval), (29_999, interval)] {
                 let replayed =

@@ -125,6 +125,10 @@ pub(crate) struct RestoreArgs {
     /// temporary directory
     #[arg(long)]
     dry_run: bool,
+    /// Restore even if a key or a lease of an etcd snapshot must be skipped, or the archive has no times
+    /// for the changes around --at
+    #[arg(long)]
+    allow_incomplete: bool,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -157,7 +161,12 @@ impl RestoreArgs {
 
 /// Creates the data directory. A dry run leaves nothing behind.
 pub(super) fn restore(args: &RestoreArgs) -> Result<Report, RecoveryError> {
-    let target = Destination { data_dir: args.data_dir.clone(), node_id: args.id, is_dry_run: args.dry_run };
+    let target = Destination {
+        data_dir: args.data_dir.clone(),
+        node_id: args.id,
+        is_dry_run: args.dry_run,
+        allows_incomplete: args.allow_incomplete,
+    };
     let restored = with_progress(|progress| recovery::restore(&args.source.spec(), &target, progress))?;
     Ok(report(&restored, args))
 }
@@ -210,6 +219,9 @@ fn loss_summary(restored: &Restored) -> String {
     if later == 0 {
         // The source cannot know what its cluster acknowledged later.
         let lost = match restored.origin {
+            Origin::Etcd(_) if restored.is_incomplete => {
+                "what the notes below name; any later writes are lost"
+            }
             Origin::Archive(_) if restored.origin.is_truncated() => "the unreadable end of the archive",
             Origin::Archive(_) => "nothing that was archived; any later writes are lost",
             Origin::Backup(_) | Origin::Etcd(_) => "nothing that is in the file; any later writes are lost",
@@ -311,6 +323,7 @@ fn json(restored: &Restored, args: &RestoreArgs) -> Value {
         "first_expired_keys": leased.first_expired.iter().map(|key| key.escape_ascii().to_string()).collect::<Vec<_>>(),
         "revisions_omitted": origin.newest() - revision,
         "keys_omitted": keys_omitted,
+        "incomplete": restored.is_incomplete,
         "bumped_revision": bumped,
         "verified_changes": verified,
         "verified_segments": replayed.map(|replayed| replayed.verified_segments),

@@ -182,12 +182,11 @@ fn dry_run_verifies_backup_and_leaves_nothing() {
     }
 }
 
-#[test]
-fn keep_revisions_works_only_for_etcd_snapshots() {
+/// Writes an etcd snapshot into `dir`, with `key` set at revisions 2 to 4.
+fn write_etcd_snapshot(dir: &Path, key: &str) -> std::path::PathBuf {
     use kvorum_etcd_snapshot::{Event, KeyValue, Revision, SnapshotInfo, Writer};
 
-    let dir = tempfile::tempdir().unwrap();
-    let file = dir.path().join("etcd.db");
+    let file = dir.join("etcd.db");
     let info = SnapshotInfo {
         term: 1,
         applied_index: 9,
@@ -199,7 +198,7 @@ fn keep_revisions_works_only_for_etcd_snapshots() {
     let mut writer = Writer::new(open, info).unwrap();
     for main in 2..5 {
         let put = KeyValue {
-            key: "a".into(),
+            key: key.to_owned().into(),
             create_revision: 2,
             mod_revision: main,
             version: main - 1,
@@ -209,6 +208,29 @@ fn keep_revisions_works_only_for_etcd_snapshots() {
         writer.push(Revision { main, sub: 0 }, &Event::Put(put)).unwrap();
     }
     writer.finish().unwrap();
+    file
+}
+
+#[test]
+fn restore_that_skips_a_key_leaves_nothing_unless_allowed() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = write_etcd_snapshot(dir.path(), &"k".repeat(70_000));
+    let data_dir = dir.path().join("new/data");
+    let args = ["--from", text(&file), "--data-dir", text(&data_dir)];
+    for more in [&[][..], &["--dry-run"], &["--keep-revisions"]] {
+        let refusal = restored(&[&args, more].concat()).unwrap_err().to_string();
+        assert!(refusal.contains("1 key of over") && refusal.ends_with("--allow-incomplete"), "{refusal}");
+        assert_eq!(names(dir.path()), ["etcd.db"]);
+    }
+
+    let Report { lines, json } = restored(&[&args[..], &["--allow-incomplete"]].concat()).unwrap();
+    assert!(json["incomplete"] == true && !lines.concat().contains("omitted: nothing"), "{lines:?}");
+}
+
+#[test]
+fn keep_revisions_works_only_for_etcd_snapshots() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = write_etcd_snapshot(dir.path(), "a");
     let data_dir = dir.path().join("data");
     let keep =
         |file: &Path| restored(&["--from", text(file), "--data-dir", text(&data_dir), "--keep-revisions"]);

@@ -54,10 +54,14 @@ fn spec(args: &[&str]) -> SourceSpec {
 
 /// Appends an empty segment that spans `time_ms` milliseconds.
 async fn append_idle(archive: &Archive, store: &Store, time_ms: u64) {
+    append_idle_with(archive, store, time_ms, Vec::new()).await;
+}
+
+async fn append_idle_with(archive: &Archive, store: &Store, time_ms: u64, samples: Vec<Sample>) {
     let ChainEnd { position: begin, checksum: previous } = archive.end().await.unwrap().unwrap();
     let end = Position { time_ms: begin.time_ms + time_ms, ..begin };
     let (release, state_hash) = ("0.1.0".to_owned(), store.state_hash().1);
-    let header = SegmentHeader { node_id: 1, release, begin, end, state_hash, samples: Vec::new(), previous };
+    let header = SegmentHeader { node_id: 1, release, begin, end, state_hash, samples, previous };
     archive.append(&Segment { header, entries: Vec::new().into() }).await.unwrap();
 }
 
@@ -135,7 +139,10 @@ fn restore_and_dry_run_name_an_interval_without_times() {
     let data_dir = dir.path().join("data");
     let within = ["--from", text(&target), "--at", "2020-01-01 12:00:19"];
     for mode in [&["--dry-run"][..], &["--data-dir", text(&data_dir)]] {
-        let Report { lines, json } = restored(&[&within[..], mode].concat()).unwrap();
+        let refusal = restored(&[&within[..], mode].concat()).unwrap_err();
+        assert!(refusal.to_string().contains("has no times") && !data_dir.exists(), "{refusal}");
+        let Report { lines, json } =
+            restored(&[&within[..], mode, &["--allow-incomplete"]].concat()).unwrap();
         let note = json["warnings"][0].as_str().unwrap();
         assert_eq!(json["revision"], 12);
         assert!(note.contains("between 2020-01-01 12:00:11 UTC and 2020-01-01 12:00:29 UTC"), "{note}");
@@ -149,6 +156,25 @@ fn restore_and_dry_run_name_an_interval_without_times() {
         let json =
             restored(&[&["--from", text(&target), "--dry-run"][..], &target_option].concat()).unwrap().json;
         assert_eq!(json!([json["revision"], json["warnings"]]), json!([revision, []]));
+    }
+}
+
+#[test]
+fn interval_without_times_is_refused_only_if_something_changed_in_it() {
+    for (auth_version, is_refused) in [(0, false), (9, true)] {
+        let dir = tempfile::tempdir().unwrap();
+        let target = write_archive(dir.path(), ONE, NOON);
+        let archive = Target::open(text(&target), None).unwrap().archive(ONE);
+        let store = Store::open(&dir.path().join(format!("{ONE}-store")), &ENGINE_OPTIONS).unwrap();
+        // The cluster was down for a minute, and no key changed.
+        let back = Sample { time_ms: NOON + 70_000, revision: 11, auth_version, current_ms: NOON + 70_000 };
+        run(append_idle_with(&archive, &store, 60_000, vec![back]));
+
+        let restored = restored(&["--from", text(&target), "--at", "2020-01-01 12:00:40", "--dry-run"]);
+        assert_eq!(
+            restored.as_ref().err().map(|error| error.code),
+            is_refused.then_some("restore_incomplete")
+        );
     }
 }
 
