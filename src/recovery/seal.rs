@@ -50,6 +50,9 @@ pub(crate) fn seal(
     }
     if let Revisions::Bumped { committed, newest } = revisions {
         bump_revision(store, committed, unseen_revision(newest))?;
+        if !may_lack_writes {
+            store.mark_gap_lossless()?;
+        }
     }
     // Always overwrite it: the state may record a predecessor of its own.
     set_former_archive(store, former_archive, replaced)?;

@@ -16,8 +16,8 @@ pub trait History: Send + Sync + 'static {
     /// Returns the compact revision, or zero if nothing has been compacted.
     fn compacted(&self) -> i64;
 
-    /// See [`Store::gap_end`](kvorum_mvcc::Store::gap_end).
-    fn gap_end(&self, _revision: i64) -> Option<i64> {
+    /// See [`Store::gap_seen_by_watcher`](kvorum_mvcc::Store::gap_seen_by_watcher).
+    fn gap_seen_by_watcher(&self, _next: i64) -> Option<i64> {
         None
     }
 
@@ -56,8 +56,8 @@ impl History for StateMachineStore {
         self.mvcc().compacted_revision()
     }
 
-    fn gap_end(&self, revision: i64) -> Option<i64> {
-        self.mvcc().gap_end(revision)
+    fn gap_seen_by_watcher(&self, next: i64) -> Option<i64> {
+        self.mvcc().gap_seen_by_watcher(next)
     }
 
     fn recent(&self) -> &RecentEvents {

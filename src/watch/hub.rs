@@ -387,8 +387,8 @@ impl Hub {
             self.schedule_progress(&mut registry, &watcher, self.now_ms());
         }
 
-        // The client's state is that of the revision before its start, which a recovery may have lost.
-        let oldest = compacted.max(self.history.gap_end(next - 1).unwrap_or(0));
+        // A recovery may have lost the state that the client has.
+        let oldest = compacted.max(self.history.gap_seen_by_watcher(next).unwrap_or(0));
         if from.is_some_and(|from| from < oldest) {
             self.cancel_compacted(&mut registry, &watcher, oldest);
             return Ok(watcher);

@@ -214,6 +214,30 @@ async fn recover_keeps_the_history_up_to_the_last_committed_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watcher_at_the_first_lost_revision_is_told_to_list_again() {
+    let mut cluster = Builder::new().bootstrap(3).await;
+    // With the last write, the survivor logs that the earlier ones are committed.
+    write(&cluster, 3).await;
+    cluster.converge().await;
+    let survivor = stop(&mut cluster, 3);
+    cluster.put(1, "mode", "lost").await.ok();
+    for id in [1, 2] {
+        stop(&mut cluster, id);
+    }
+    Cli::new(&cluster).ok(&["recover", "--yes", "--data-dir", survivor.to_str().unwrap()]).await;
+    let committed = std::fs::read_to_string(survivor.join("committed-revision")).unwrap();
+    let committed: i64 = committed.parse().unwrap();
+    cluster.node(3).start().await;
+    cluster.put(3, "mode", "new").await.ok();
+
+    let client = Client::builder().endpoints([cluster.addr(3)]).build().unwrap();
+    let watch = |from| client.watch(WatchOptions { from_revision: Some(from), ..WatchOptions::default() });
+    assert_eq!(watch(committed + 1).message().await.unwrap_err().code(), "compacted");
+    watch(committed).message().await.unwrap();
+    cluster.http.get(cluster.addr(3), &format!("/v1/kv?revision={committed}")).await.ok();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recover_reports_the_last_write_and_an_archive_that_is_ahead() {
     let archive = tempfile::tempdir().unwrap();
     let builder =

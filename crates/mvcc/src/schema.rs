@@ -627,6 +627,8 @@ impl<'a> Fields<'a> {
 
 /// Metadata key of the revision gaps; initially absent.
 pub(super) const REVISION_GAPS_KEY: &[u8] = b"revision_gaps";
+/// The key of those gaps whose recovery has lost nothing, in the same encoding.
+pub(super) const LOSSLESS_GAPS_KEY: &[u8] = b"lossless_gaps";
 
 /// Encodes the start and the exclusive end of each gap, little-endian.
 pub(super) fn encode_gaps(gaps: &[std::ops::Range<i64>]) -> Vec<u8> {

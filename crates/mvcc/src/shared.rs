@@ -36,6 +36,8 @@ pub(super) struct Shared {
     pub(super) head: ArcSwap<Head>,
     /// The [revision gaps](crate::Store::bump_with_gap), in order.
     pub(super) revision_gaps: ArcSwap<Vec<Range<i64>>>,
+    /// Those that are [known to be lossless](crate::Store::mark_gap_lossless).
+    pub(super) lossless_gaps: ArcSwap<Vec<Range<i64>>>,
     /// The revision of the last batch whose commit has started.
     pub(super) committing: AtomicI64,
     /// The active alarms as of the last visible batch.

@@ -74,16 +74,22 @@ impl Store {
         let quotas = quota::stored(&db)?;
         let feature_level = feature_level::load(&db)?;
         let copied_bytes = AtomicU64::new(delete_limit::stored_copied_bytes(&db)?);
-        let gaps = schema::decode_gaps(
-            db.get(db.family(schema::META), schema::REVISION_GAPS_KEY)?.as_deref().unwrap_or_default(),
-        );
+        let load_gaps = |key| {
+            let stored = db.get(db.family(schema::META), key)?;
+            Ok::<_, StorageError>(ArcSwap::from_pointee(schema::decode_gaps(
+                stored.as_deref().unwrap_or_default(),
+            )))
+        };
+        let revision_gaps = load_gaps(schema::REVISION_GAPS_KEY)?;
+        let lossless_gaps = load_gaps(schema::LOSSLESS_GAPS_KEY)?;
         let LiveValueBytes(live_value_bytes) = LiveValueBytes::load(&db)?;
         db.divide_cache(live_value_bytes);
 
         Ok(Self {
             shared: Arc::new(Shared {
                 reclaimer,
-                revision_gaps: ArcSwap::from_pointee(gaps),
+                revision_gaps,
+                lossless_gaps,
                 db,
                 record_cache,
                 counts: CountCache::default(),
@@ -311,6 +317,31 @@ impl Store {
             self.shared.revision_gaps.store(gaps.into());
         }
         session.commit().map(drop)
+    }
+
+    /// Records that the recovery which has just bumped the revision has lost no write. Does nothing if it left no gap.
+    ///
+    /// # Errors
+    /// [`StorageError`] if the write fails.
+    pub fn mark_gap_lossless(&self) -> Result<(), StorageError> {
+        let mut gaps = self.shared.lossless_gaps.load().to_vec();
+        gaps.extend(
+            self.shared.revision_gaps.load().last().filter(|gap| gap.end == self.revision()).cloned(),
+        );
+        let mut session = self.begin();
+        session.batch.put(session.families.meta, schema::LOSSLESS_GAPS_KEY, &schema::encode_gaps(&gaps));
+        self.shared.lossless_gaps.store(gaps.into());
+        session.commit().map(drop)
+    }
+
+    /// Returns the first revision after a gap, if a watcher that is to start at `next` may have seen a write in it that
+    /// this store lacks.
+    ///
+    /// Its client has the state of the revision before `next`. It may also have that of `next` itself, because etcd's
+    /// clients resume a watch without events at the revision of its creation.
+    pub fn gap_seen_by_watcher(&self, next: i64) -> Option<i64> {
+        let is_lossless = |end: &i64| self.shared.lossless_gaps.load().iter().any(|gap| gap.end == *end);
+        self.gap_end(next).filter(|end| !is_lossless(end)).or(self.gap_end(next - 1))
     }
 
     /// Returns the first revision after the gap that contains `revision`, or `None` if none does.

@@ -13,7 +13,7 @@ use crate::recovery::leases::retire_leases;
 use crate::store::data_dir::membership_cache::{CachedMembership, save_peer_urls};
 use crate::store::data_dir::{ClusterId, FORMAT, Fence, LogPosition, force_new_cluster_at_start};
 use crate::store::health::repair_marker::{RepairMarker, Stage};
-use crate::store::lineage::{ReplacedCluster, set_former_archive};
+use crate::store::lineage::{ReplacedCluster, set_former_archive, set_restored_from};
 use crate::store::log::codec::{encode_meta, put_stored_entry};
 use crate::store::log::sync_watermark::{SyncWatermark, write_first_wal};
 
@@ -224,6 +224,19 @@ async fn retired_lease_keeps_its_encoding_and_needs_the_second_level() {
     assert_eq!(node.store.mvcc().feature_level(), 2);
     let leases = node.dump().remove("leases").unwrap();
     assert_encoding("retired-lease", 2, leases.into_iter().flat_map(<[Vec<u8>; 2]>::from));
+}
+
+#[tokio::test]
+async fn source_of_a_new_cluster_keeps_its_encoding() {
+    let node = node_after(&[]).await;
+    let store = node.store.mvcc();
+    set_restored_from(&store, false).unwrap();
+    store.bump_with_gap(1, 1_000).unwrap();
+    store.mark_gap_lossless().unwrap();
+
+    let is_new = |key: &[u8]| key == b"lossless_gaps" || key == b"blob/restored_from";
+    let stored = node.dump().remove("meta").unwrap().into_iter().filter(|(key, _)| is_new(key));
+    assert_encoding("new-cluster-source", 1, stored.flat_map(<[Vec<u8>; 2]>::from));
 }
 
 #[tokio::test]
