@@ -58,7 +58,7 @@ use crate::network::HttpOptions;
 use crate::openraft_network::{Inbound, PeerHttpClient};
 use crate::recovery::OldCluster;
 use crate::service::Service;
-use crate::store::data_dir::{DataDir, LockedDir, claim_restored, move_out_of_bitnami_dir};
+use crate::store::data_dir::{ArchiveLocation, DataDir, LockedDir, claim_restored, move_out_of_bitnami_dir};
 use crate::store::{FatalHook, file_system};
 use crate::takeover;
 use crate::tasks::housekeeping;
@@ -95,6 +95,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     let runtime = build_runtime("kvorum-raft", config.raft.raft_workers)?;
     runtime.block_on(closed_check::check(config, &data))?;
     file_system::check(&data)?;
+    record_archive(config, &data);
     let tls = NodeTls::load(config, data.root())?;
     tls.warn_if_unprotected(config.security.requires_secret());
     let is_repaired = runtime.block_on(repair::repair_if_pending(config, &data, &tls))?;
@@ -231,6 +232,16 @@ fn log_running(config: &Config, service: &Service, servers: &Servers) {
 /// Outside a Tokio runtime.
 pub fn peer_client(config: &Config) -> Result<PeerHttpClient, StartError> {
     Ok(NodeTls::load(config, &config.data_dir)?.peer_client(config))
+}
+
+/// Records where the archive is. The record stays if a later start has no archive, which the other members may still have.
+fn record_archive(config: &Config, data: &DataDir) {
+    // A full disk must not prevent the start.
+    if let Some(archive) = &config.archive
+        && let Err(error) = ArchiveLocation::of(archive).save(data)
+    {
+        tracing::warn!(code = "metadata_write_failed", %error, "failed to record the location of the archive");
+    }
 }
 
 /// Locks the data directory, after importing etcd's data into it if that is due.

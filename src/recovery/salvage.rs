@@ -232,7 +232,7 @@ type Apply<'a> = &'a mut dyn FnMut(&Entry) -> Result<(), StorageError>;
 
 /// Applies entries to the store in `dir`. `entries` receives the next index, and passes each entry to the
 /// callback.
-fn advance(
+pub(super) fn advance(
     dir: &Path,
     options: &EngineOptions,
     entries: impl FnOnce(u64, Apply<'_>) -> Result<(), StorageError>,

@@ -5,15 +5,18 @@ use std::sync::Arc;
 
 use kvorum_core::NodeId;
 use kvorum_core::error::StorageError;
+use kvorum_mvcc::Store;
 
 use super::RecoveryError;
-use super::salvage::{SalvageSource, StagedState, beyond_log};
+use super::salvage::{SalvageSource, StagedState, advance, beyond_log};
 use crate::Entry;
 use crate::backups::etcd_import::ENGINE_OPTIONS;
 use crate::store::data_dir::{ClusterState, DataDir};
 use crate::store::health::repair_marker::{RepairMarker, Stage};
 use crate::store::lineage::ReplacedCluster;
-use crate::store::repair::inspect::{DataDirReport, Readability};
+use crate::store::log::db::LogDb;
+use crate::store::repair::inspect::{DataDirReport, Readability, visit};
+use crate::store::snapshot::{SnapshotDir, link_files};
 
 /// The data directory of a surviving node.
 pub struct Survivor {
@@ -137,6 +140,42 @@ impl Survivor {
                 "Disable their automatic restart, or remove their data directories: {fencing}, so clients could see two clusters (split brain)."
             ),
         ]
+    }
+
+    /// Returns the entry at `index`, if the node's log is intact and has it.
+    pub(super) fn entry(&self, index: u64) -> Result<Option<Entry>, StorageError> {
+        let mut found = None;
+        if self.report.has_entry(index) {
+            visit(&LogDb::open_read_only(&self.data.log())?, index, index + 1, |entry| {
+                found = Some(entry.clone());
+                Ok(())
+            })?;
+        }
+        Ok(found)
+    }
+
+    /// Returns the revision that the node would have with its log, and the entries `beyond` that, applied up to `last`. If
+    /// its state is corrupt, returns an earlier one. Works on a copy that uses hard links.
+    pub(super) fn revision_at(&self, last: u64, beyond: &[Entry]) -> Result<i64, StorageError> {
+        let Self { data, report, .. } = self;
+        let Some((state, _)) = report.location.as_ref().filter(|(_, next)| *next <= last) else {
+            return Ok(report.revision);
+        };
+        if report.state != Readability::Intact {
+            return Ok(report.revision);
+        }
+
+        let copy = SnapshotDir::incoming(&data.snapshots(), "trial")?;
+        link_files(&SnapshotDir::kept(state.clone()), copy.path())?;
+        advance(copy.path(), &ENGINE_OPTIONS, |mut next, apply| {
+            if report.has_entry(next) {
+                let end = report.end.map_or(0, |end| end.index).min(last) + 1;
+                visit(&LogDb::open_read_only(&data.log())?, next, end, &mut *apply)?;
+                next = end;
+            }
+            beyond.iter().filter(|entry| (next..=last).contains(&entry.log_id.index)).try_for_each(apply)
+        })?;
+        Ok(Store::open_read_only(copy.path(), &ENGINE_OPTIONS)?.revision())
     }
 
     /// Returns the highest id among the node and its former peers, which must not start again.

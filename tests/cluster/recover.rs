@@ -1,6 +1,6 @@
 //! Tests what `kvorum recover` claims about acknowledged writes, given data directories from real nodes.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use kvorum_client::{Client, WatchMessage, WatchOptions};
 use kvorum_core::NodeId;
@@ -259,4 +259,115 @@ async fn recover_reports_the_last_write_and_an_archive_that_is_ahead() {
     report(&standby, "last recorded write: revision 1 at 20").await.unwrap();
     eventually("the archive is ahead", async || report(&standby, "with revision 6 of 20").await).await;
     report(&stop(&mut cluster, 1), "has no later entries").await.unwrap();
+}
+
+/// Returns a cluster of three that archives to `archive` with a key, once it has a base backup and a write.
+async fn archiving(archive: &Path) -> TestCluster {
+    let key_file = archive.with_extension("key");
+    std::fs::create_dir(archive).unwrap();
+    std::fs::write(&key_file, "ab".repeat(32)).unwrap();
+    let builder = Builder::new().options(|options| {
+        options.archive_url = Some(archive.display().to_string());
+        options.archive_key_file = Some(key_file.clone());
+    });
+    let cluster = builder.bootstrap(3).await;
+    cluster.put(3, "k", "first").await.ok();
+    wait_until_archived(&cluster, archive, 2).await;
+    cluster
+}
+
+async fn wait_until_archived(cluster: &TestCluster, archive: &Path, revision: i64) {
+    let key_file = archive.with_extension("key");
+    let from = ["restore", "--from", archive.to_str().unwrap(), "--key-file", key_file.to_str().unwrap()];
+    eventually("the archive has the revision", async || {
+        let output = Cli::new(cluster).output(&[&from[..], &["--dry-run", "--json"]].concat(), b"").await;
+        let json: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        if json["revision"] == revision { Ok(()) } else { Err(format!("{output:?}")) }
+    })
+    .await;
+}
+
+/// Runs `recover --yes` on `dir`, and returns its error if it fails.
+async fn refusal(cluster: &TestCluster, dir: &Path, more: &[&str]) -> Option<String> {
+    let args = ["recover", "--yes", "--data-dir", dir.to_str().unwrap()];
+    let output = Cli::new(cluster).output(&[&args, more].concat(), b"").await;
+    (!output.status.success()).then(|| String::from_utf8(output.stderr).unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recover_refuses_only_while_a_later_revision_can_be_restored_from_the_archive() {
+    let dir = tempfile::tempdir().unwrap();
+    let archive = dir.path().join("archive");
+    let mut cluster = archiving(&archive).await;
+    let survivor = stop(&mut cluster, 3);
+    write(&cluster, 1).await;
+    wait_until_archived(&cluster, &archive, 7).await;
+    let [up_to_date, _] = [1, 2].map(|id| stop(&mut cluster, id));
+    let copy = |name: &str| {
+        copy_dir(&survivor, &dir.path().join(name));
+        dir.path().join(name)
+    };
+
+    let message = refusal(&cluster, &survivor, &["--force"]).await.unwrap();
+    assert!(message.contains("--ignore-archive"), "{message}");
+    assert_eq!(refusal(&cluster, &copy("overridden"), &["--ignore-archive"]).await, None);
+    assert_eq!(refusal(&cluster, &up_to_date, &[]).await, None);
+
+    // An archive that is gone, or only lists the writes, is no objection.
+    let intact = dir.path().join("intact");
+    std::fs::rename(&archive, &intact).unwrap();
+    assert_eq!(refusal(&cluster, &copy("unmounted"), &[]).await, None);
+    copy_dir(&intact, &archive);
+    for timeline in std::fs::read_dir(&archive).unwrap() {
+        for base in std::fs::read_dir(timeline.unwrap().path().join("base")).into_iter().flatten() {
+            std::fs::write(base.unwrap().path(), "corrupt").unwrap();
+        }
+    }
+    assert_eq!(refusal(&cluster, &copy("corrupt"), &[]).await, None);
+    std::fs::remove_dir_all(&archive).unwrap();
+    std::fs::rename(&intact, &archive).unwrap();
+
+    // The command in the refusal works as printed.
+    std::fs::remove_dir_all(&survivor).unwrap();
+    let command: Vec<_> = message.split('`').nth(1).unwrap().split(' ').skip(1).collect();
+    Cli::new(&cluster).ok(&command).await;
+    cluster.node(3).start().await;
+    assert_eq!(cluster.get(3, "k", "linearizable").await.as_deref(), Some("v"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recover_does_not_count_an_uncommitted_tail_against_the_archive() {
+    let dir = tempfile::tempdir().unwrap();
+    let archive = dir.path().join("archive");
+    let mut cluster = archiving(&archive).await;
+    make_node_1_leader(&cluster).await;
+    cluster.converge().await;
+
+    // The leader logs more writes without a quorum than its successor then commits.
+    for id in [2, 3] {
+        stop(&mut cluster, id);
+    }
+    let last_index =
+        async || cluster.http.get(cluster.addr(1), "/metrics").await.json()["last_log_index"].as_u64();
+    let before = last_index().await;
+    let logged = eventually("the leader has logged the writes", async || {
+        if last_index().await > before { Ok(()) } else { Err("it has not".to_owned()) }
+    });
+    let puts = futures_util::future::join_all((0..20).map(|_| cluster.put_once(1, "k", "uncommitted")));
+    tokio::select! {
+        _ = puts => {}
+        () = logged => {}
+    }
+    let survivor = stop(&mut cluster, 1);
+
+    for id in [2, 3] {
+        cluster.node(id).start().await;
+    }
+    cluster.put(2, "k", "acknowledged").await.ok();
+    wait_until_archived(&cluster, &archive, 3).await;
+    for id in [2, 3] {
+        stop(&mut cluster, id);
+    }
+    let message = refusal(&cluster, &survivor, &[]).await.unwrap();
+    assert!(message.contains("after revision 2, but the archive can be restored to revision 3"), "{message}");
 }

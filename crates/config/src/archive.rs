@@ -63,12 +63,16 @@ impl ArchiveConfig {
         Target::redact(&self.target)
     }
 
+    /// Returns the target without credentials, in the spelling that is the same on every node.
+    pub fn normalized_target(&self) -> String {
+        Target::redact(&Target::normalize(&self.target).unwrap_or_else(|_| self.target.clone()))
+    }
+
     /// Returns the archive's part of [`Config::shared_settings`](super::Config::shared_settings).
     pub(super) fn shared_settings(&self) -> [(&'static str, String); 4] {
-        let target = Target::normalize(&self.target).unwrap_or_else(|_| self.target.clone());
         let key = self.key.as_ref().map(|key| format!("key with fingerprint {}", key.fingerprint()));
         [
-            ("archive_url", Target::redact(&target)),
+            ("archive_url", self.normalized_target()),
             ("archive_key_file", key.unwrap_or_else(|| UNSET.to_owned())),
             ("archive_retention", TimeSpan(self.retention).to_string()),
             ("archive_interval", TimeSpan(self.interval).to_string()),

@@ -14,6 +14,7 @@
 //! DATA/auth-was-enabled  present once the node has seen authentication enabled
 //! DATA/closed-by-default present unless the node may have clients that rely on being served without credentials
 //! DATA/membership.json   cached membership, for startup without a readable state
+//! DATA/archive.json      where the archive is, for a recovery
 //! DATA/peer-urls.json    cached peer URLs, likewise
 //! DATA/state-unverified  present while the state is an unverified copy from a peer
 //! DATA/scrub-pending     present from a report of corruption until a scrub has passed
@@ -27,7 +28,7 @@
 //! DATA/state/CURRENT     name of the current generation
 //! DATA/state/gen-N/      the state machine (RocksDB)
 //! DATA/snapshots/ID/     the current snapshot (a RocksDB checkpoint)
-//! DATA/test-restore/     present during a test restore of the archive
+//! DATA/test-restore/     present during a test restore of the archive, by the node or by a recovery
 //! ```
 //!
 //! With etcd's flags, `DATA` is `member/kvorum` in `--data-dir`, which may be a symlink (`bitnami.rs`).
@@ -40,6 +41,7 @@
 //! `marker.rs` the marker files, `fence.rs` fencing, `etcd_files.rs` the files of etcd, and
 //! `atomic_write.rs` the crash-safe creation of files and directories.
 
+mod archive_location;
 mod atomic_write;
 mod auth_history;
 mod bitnami;
@@ -62,6 +64,7 @@ use kvorum_core::NodeId;
 use kvorum_core::error::StorageError;
 use parking_lot::Mutex;
 
+pub use self::archive_location::ArchiveLocation;
 pub use self::atomic_write::{
     clear_dir, create_dir, missing_dirs, remove_dir, sync_dir, unlinked_file, write_atomically,
 };

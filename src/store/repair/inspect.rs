@@ -256,6 +256,13 @@ impl DataDirReport {
         self.log == Readability::Intact && self.extent.last >= self.applied_id
     }
 
+    /// Returns whether the log is intact, and has an entry at `index`.
+    pub fn has_entry(&self, index: u64) -> bool {
+        let is_in_log =
+            self.extent.first.is_some_and(|first| (first..end_index(&self.extent)).contains(&index));
+        is_in_log && self.has_intact_log()
+    }
+
     /// Returns whether `entry` provably conflicts with the log in `data`, given that the log ends at `end`.
     ///
     /// # Errors
@@ -270,10 +277,8 @@ impl DataDirReport {
         if known.iter().flatten().any(|own| !can_share_log(own, &entry)) {
             return Ok(true);
         }
-        let is_in_log =
-            self.extent.first.is_some_and(|first| (first..end_index(&self.extent)).contains(&entry.index));
         let mut differs = false;
-        if is_in_log && self.has_intact_log() {
+        if self.has_entry(entry.index) {
             visit(&LogDb::open_read_only(&data.log())?, entry.index, entry.index + 1, |own| {
                 differs = own.log_id != entry;
                 Ok(())

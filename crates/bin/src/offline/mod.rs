@@ -3,6 +3,7 @@
 //!
 //! `archive_reader.rs` opens stored states for `kvorum undo`, `diff` and `history`.
 
+mod archive_check;
 mod archive_reader;
 mod progress;
 mod quorum_check;

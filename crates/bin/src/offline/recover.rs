@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 
 use kvorum::Entry;
 use kvorum::backups::last_revision_time;
-use kvorum::recovery::archive_check::{ArchiveComparison, compare_archive};
 use kvorum::recovery::salvage::{SalvageSource, StagedState};
 use kvorum::recovery::{self, Inspection, Options, Plan, Recovered, RecoveryError, Risk, Sealed, Survivor};
 use kvorum::store::data_dir::LogPosition;
@@ -13,6 +12,7 @@ use kvorum_cli::{Format, OutputArgs};
 use kvorum_units::{format_time, pluralize};
 use serde_json::{Value, json};
 
+use super::archive_check::ArchiveFinding;
 use super::quorum_check::{node_config, objection};
 use super::report::Report;
 use super::restore::{STOP_OLD_CLUSTER, next_steps};
@@ -28,7 +28,8 @@ Recovers from permanent quorum loss: half or more of the voters have lost their 
 If they may come back, wait instead, to avoid data loss. The given nodes must be stopped. Each
 directory is read in full, which can take a while. With --yes, the most up-to-date one becomes the
 only member of a new cluster; copy it first. The others are left unchanged, and are only used to
-repair a corrupt state or log. The command refuses while a quorum of the old cluster responds.
+repair a corrupt state or log. The command refuses while a quorum of the old cluster responds,
+and if a later revision can be restored from its archive.
 
 After the recovery of a voter, the other members exit when they reach a member of the new cluster
 at its old ID and address, and do not start again; see `kvorum unfence`.
@@ -42,6 +43,7 @@ Exit codes:
 
 /// Arguments of `recover`.
 #[derive(Debug, clap::Args)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(crate) struct RecoverArgs {
     /// Data directory of a stopped surviving node; repeat for each node
     #[arg(long = "data-dir", value_name = "DIR", required = true)]
@@ -55,6 +57,9 @@ pub(crate) struct RecoverArgs {
     /// Recover, and let the node start, even if a quorum of the old cluster is running
     #[arg(long)]
     force: bool,
+    /// Recover even if a later revision can be restored from the archive
+    #[arg(long)]
+    ignore_archive: bool,
     /// Fence the old members even if the recovered node was a learner, or did not know them yet
     #[arg(long)]
     fence: bool,
@@ -79,19 +84,20 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, RecoveryError> {
     let findings = Findings::gather(&plan, args)?;
     let mut lines = findings.lines(&plan, args.yes);
     let json = findings.json(&plan, args.yes);
+    let objection = findings.quorum_objection.or(findings.archive_objection);
     if !args.yes {
-        lines.extend(closing_lines(plan.interrupted(), findings.objection));
+        lines.extend(closing_lines(plan.interrupted(), objection));
         return Ok(Report { lines, json });
     }
 
-    // Do not replace a cluster that is still running.
-    if let Some(objection) = findings.objection {
+    // Do not drop writes that still exist, in a running cluster or in the archive.
+    if let Some(objection) = objection {
         return Err(objection);
     }
 
     let options = Options {
         fence: args.fence,
-        is_behind_archive: findings.archive_ahead() == Some(true),
+        is_behind_archive: findings.archive.as_ref().is_some_and(ArchiveFinding::has_later_entries),
         replaces_running: args.force,
     };
     let recovered = block_on(recovery::execute(&plan, options))??;
@@ -121,37 +127,28 @@ at another address, without the node's configuration file.";
 
 /// What the archive and the running members say about a plan.
 struct Findings {
-    /// The location of the archive and what it has, if there is one.
-    archive: Option<(String, ArchiveComparison)>,
+    archive: Option<ArchiveFinding>,
     /// The refusal to recover, if a quorum of the old cluster is or may be running.
-    objection: Option<RecoveryError>,
+    quorum_objection: Option<RecoveryError>,
+    /// The refusal to recover, if the archive has later writes.
+    archive_objection: Option<RecoveryError>,
 }
 
 impl Findings {
     fn gather(plan: &Plan, args: &RecoverArgs) -> Result<Self, RecoveryError> {
-        let chosen = plan.chosen();
+        // An interrupted recovery has passed both checks, and its node cannot start until it completes.
+        let has_begun = plan.interrupted().is_some();
+        let config = node_config(&plan.chosen().data, args.config.as_deref());
+        let configured = config.as_ref().ok().and_then(|config| config.archive.clone());
+        let quorum_objection =
+            if args.force || has_begun { None } else { objection(plan.chosen(), &config?)? };
 
-        // The archive may have writes that no directory has. The comparison needs a valid configuration.
-        let config = node_config(&chosen.data, args.config.as_deref());
-        let archive = match config.as_ref().ok().and_then(|config| config.archive.as_ref()) {
-            Some(archive) => Some((archive.redacted_target(), block_on(compare_archive(archive, plan))?)),
-            None => None,
-        };
-
-        // Look for a running quorum. An interrupted recovery has passed this check, and its node cannot start until it
-        // completes.
-        let objection =
-            if args.force || plan.interrupted().is_some() { None } else { objection(chosen, &config?)? };
-        Ok(Self { archive, objection })
-    }
-
-    /// Returns whether the archive has later entries, if there is one and it is readable.
-    fn archive_ahead(&self) -> Option<bool> {
-        match &self.archive.as_ref()?.1 {
-            ArchiveComparison::Ahead(_) => Some(true),
-            ArchiveComparison::NotAhead => Some(false),
-            ArchiveComparison::Unreadable(_) => None,
-        }
+        // The archive may have writes that no directory has.
+        let may_object = !args.ignore_archive && !has_begun && quorum_objection.is_none();
+        let archive = ArchiveFinding::gather(plan, configured.as_ref(), may_object)?;
+        let archive_objection =
+            archive.as_ref().filter(|_| may_object).and_then(|archive| archive.objection(plan));
+        Ok(Self { archive, quorum_objection, archive_objection })
     }
 
     /// Describes each directory, the choice among them, and its consequences. `confirmed` is `--yes`.
@@ -175,7 +172,7 @@ impl Findings {
             lines.push(describe_source(source, root, survivors));
         }
         lines.extend(loss_warnings(plan.chosen(), *risk, beyond.last()));
-        lines.extend(self.archive.as_ref().map(|(location, found)| describe_archive(location, found)));
+        lines.extend(self.archive.as_ref().map(ArchiveFinding::line));
 
         // Skip this advice if a recovery has begun or --yes was given: the nodes can no longer start as they were.
         if plan.has_quorum() && plan.interrupted().is_none() && !confirmed {
@@ -189,29 +186,14 @@ impl Findings {
             "data_dirs": plan.survivors.iter().map(node_json).collect::<Vec<_>>(),
             "chosen": plan.chosen().data.root().display().to_string(),
             "may_lack_writes": plan.risk.is_some(),
-            "archive_ahead": self.archive_ahead(),
+            "archive_ahead": self.archive.as_ref().and_then(ArchiveFinding::is_ahead),
             "has_quorum": plan.has_quorum(),
-            "quorum_running": self.objection.is_some(),
+            "quorum_running": self.quorum_objection.is_some(),
             "is_interrupted": plan.interrupted().is_some(),
             "state_from": plan.source.as_ref().map(source_name),
             "last_log_id": plan.beyond.last().map(|last| LogPosition::from(last.log_id)),
             "recovered": confirmed,
         })
-    }
-}
-
-fn describe_archive(location: &str, comparison: &ArchiveComparison) -> String {
-    match comparison {
-        ArchiveComparison::Ahead(end) => format!(
-            "The archive is ahead: it ends at entry {}, with revision {} of {}. If that is after the last write above, use `kvorum restore --from {location}` instead.",
-            end.index - 1,
-            end.revision,
-            format_time(end.time_ms)
-        ),
-        ArchiveComparison::NotAhead => format!("The archive in {location} has no later entries."),
-        ArchiveComparison::Unreadable(error) => {
-            format!("The archive in {location} may have later writes, but cannot be read: {error}")
-        }
     }
 }
 
