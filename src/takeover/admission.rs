@@ -54,7 +54,7 @@ pub struct Findings {
 pub fn check(config: &Config, dir: &EtcdDir, forces_new_cluster: bool, host: &impl Host) -> Findings {
     let mut refusals = refusals(config, dir, forces_new_cluster);
     if !dir.is_restored {
-        refusals.extend(prepare::refusals(config, host, dir.is_running));
+        refusals.extend(prepare::inspect(config, host, dir.is_running).refusals);
     }
 
     let mut warnings = Vec::new();

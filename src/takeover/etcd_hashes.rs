@@ -1,7 +1,7 @@
 //! Compares the key hashes of the running members of an etcd cluster, before a takeover.
 //!
-//! A takeover copies one member's database to all, and bbolt has no checksums on values. During the outage it is too late
-//! to compare, because the members stop at different revisions.
+//! The takeover compares the members too (`comparison.rs`). This finds a difference before the outage, and also one in the
+//! history.
 //!
 //! The request is that of etcd's own corruption check (`corrupt.go` in etcd 3.4 to 3.7). It goes to a peer URL, and so needs
 //! the peer certificate but no user.
@@ -248,7 +248,7 @@ fn describe_difference(by_hash: &BTreeMap<u32, Vec<&str>>, revision: i64) -> Str
 
     let others = all.into_iter().filter(|name| !majority.contains(name)).collect();
     format!(
-        "the data of {} differs from that of {} at revision {revision}, and a takeover could copy it to all; {advice}",
+        "the data of {} differs from that of {} at revision {revision}, and a takeover may wait for it or copy its history; {advice}",
         sorted(others),
         sorted(majority.clone())
     )

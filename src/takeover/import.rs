@@ -16,8 +16,10 @@ use kvorum_etcd_snapshot as etcd;
 use kvorum_mvcc::{EngineOptions, Store};
 use twox_hash::XxHash3_64;
 
+use super::key_hashes::KeyHasher;
 use crate::backups::etcd_auth;
 use crate::backups::etcd_import::{ChecksumPolicy, ENGINE_OPTIONS, build};
+use crate::members::peers::takeover_status::KeyHashes;
 use crate::recovery::seal::{Revisions, Succession, seal};
 use crate::store::data_dir::{DataDir, clear_dir, create_dir};
 use crate::store::generation::{complete_state, initial_store_dir};
@@ -40,6 +42,8 @@ pub(crate) struct DatabaseReport {
     pub(crate) refusals: Vec<String>,
     /// Estimated size of the imported state without compression, in bytes.
     pub(crate) state_bytes: u64,
+    /// The hashes at its recent revisions, unless etcd is running.
+    pub(crate) hashes: KeyHashes,
 }
 
 /// Scans the whole `database`, which etcd may be writing to if it `is_running`.
@@ -48,13 +52,14 @@ pub(crate) struct DatabaseReport {
 /// [`etcd::ReadError`] if it is corrupt, or etcd has reused a page during the scan.
 pub(crate) fn scan(database: &Path, is_running: bool) -> Result<DatabaseReport, etcd::ReadError> {
     let open = || etcd::Reader::open(File::open(database)?);
-    let mut report = DatabaseReport { refusals: metadata_refusals(&open()?)?, state_bytes: 0 };
+    let mut report = DatabaseReport { refusals: metadata_refusals(&open()?)?, ..DatabaseReport::default() };
 
     // A running etcd has moved on by now.
     let reader = open()?;
     let leases = reader.leases().map(|lease| lease.map(|it| it.id)).collect::<Result<HashSet<_>, _>>()?;
     let events: &mut dyn Iterator<Item = _> =
         if is_running { &mut reader.keys_newest_first() } else { &mut reader.keys() };
+    let mut hasher = if is_running { None } else { Some(KeyHasher::for_recent(&reader)?) };
 
     // Estimate the size of the state, and find the keys that cannot be imported.
     let mut oversized = None;
@@ -62,7 +67,11 @@ pub(crate) fn scan(database: &Path, is_running: bool) -> Result<DatabaseReport, 
     let mut orphans = HashMap::new();
     let mut seen = HashSet::new();
     for event in events {
-        let (_, event) = event?;
+        let (at, event) = event?;
+        if let Some(hasher) = &mut hasher {
+            hasher.add(at.main, &event);
+        }
+
         let key = event.key();
         let key_hash = XxHash3_64::oneshot(key);
         let is_latest = !is_running || seen.insert(key_hash);
@@ -81,6 +90,7 @@ pub(crate) fn scan(database: &Path, is_running: bool) -> Result<DatabaseReport, 
             orphans.insert(key_hash, show_key(key));
         }
     }
+    report.hashes = hasher.map_or_default(KeyHasher::finish);
 
     // Report one example of each kind of problem.
     if leases.contains(&i64::MIN) {

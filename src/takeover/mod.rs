@@ -3,13 +3,16 @@
 //! - `admission.rs` checks the options, the membership and the WAL, and runs all checks for `etcd check-takeover`, which
 //!   also compares the running members (`etcd_hashes.rs`).
 //! - `prepare.rs` precedes each start of the node. It checks the database, and on one member imports it (`import.rs`).
-//! - `rounds.rs` repeats the proof of `proof.rs` on the running node, until the new cluster has committed an entry.
+//! - `rounds.rs` repeats the proof of `proof.rs` on the running node, until the new cluster has committed an entry. The
+//!   source must pass the comparison (`comparison.rs`) of the members' hashes (`key_hashes.rs`).
 //!
 //! The files on disk are described in `store/data_dir/etcd_files.rs`.
 
 mod admission;
+mod comparison;
 mod etcd_hashes;
 pub(crate) mod import;
+mod key_hashes;
 mod prepare;
 mod proof;
 pub(crate) mod rounds;

@@ -9,7 +9,7 @@ use kvorum_etcd_snapshot::EtcdDir;
 
 use super::import::{DatabaseReport, import, scan};
 use super::proof::is_known_source;
-use super::{Host, TakeoverError};
+use super::{Host, TakeoverError, key_hashes};
 use crate::store::data_dir::{DataDir, EtcdFiles, clear_dir, move_restored_into};
 use crate::store::{DiskSpace, file_system};
 
@@ -58,14 +58,16 @@ pub fn prepare(config: &Config, host: &impl Host) -> Result<(), TakeoverError> {
     let fingerprint =
         serde_json::json!({ "cluster": cluster.key, "node": config.id, "position": position }).to_string();
     if !files.resume(&fingerprint)? {
-        if !is_restored {
-            let refusals =
-                host.with_liveness(config, "checking etcd's data", || refusals(config, host, false));
-            if !refusals.is_empty() {
-                return Err(TakeoverError::Refused(refusals));
-            }
+        let report = if is_restored {
+            DatabaseReport::default()
+        } else {
+            host.with_liveness(config, "checking etcd's data", || inspect(config, host, false))
+        };
+        if !report.refusals.is_empty() {
+            return Err(TakeoverError::Refused(report.refusals));
         }
         files.begin(config.id, &fingerprint)?;
+        key_hashes::save(&config.data_dir, report.hashes);
     }
 
     // Nothing is left to do if the node has a cluster, or has completed its import.
@@ -89,18 +91,19 @@ pub fn prepare(config: &Config, host: &impl Host) -> Result<(), TakeoverError> {
         .map_err(|reason| TakeoverError::Refused(vec![reason]))
 }
 
-/// Returns what prevents a takeover in the certificates, etcd's database and the disk, each with what to do. It changes
+/// Scans etcd's database, and adds what prevents a takeover in the certificates and the disk to the report. It changes
 /// nothing, and also works while etcd `is_running`.
-pub(super) fn refusals(config: &Config, host: &impl Host, is_running: bool) -> Vec<String> {
+pub(super) fn inspect(config: &Config, host: &impl Host, is_running: bool) -> DatabaseReport {
     let mut refusals = host.certificate_refusals(config);
     let database = database_path(config);
     let retries = if is_running { LIVE_SCAN_ATTEMPTS - 1 } else { 0 };
     let early = (0..retries).find_map(|_| scan(&database, is_running).ok());
     match early.map_or_else(|| scan(&database, is_running), Ok) {
-        Ok(DatabaseReport { refusals: found, state_bytes }) => {
+        Ok(DatabaseReport { refusals: found, state_bytes, hashes }) => {
             refusals.extend(found);
             refusals
                 .extend(space_refusal(config, state_bytes).unwrap_or_else(|error| Some(error.to_string())));
+            DatabaseReport { refusals, state_bytes, hashes }
         }
         Err(error) => {
             let advice = if is_running {
@@ -109,9 +112,9 @@ pub(super) fn refusals(config: &Config, host: &impl Host, is_running: bool) -> V
                 "replace this member in etcd; only if no other member is intact, restore a snapshot"
             };
             refusals.push(format!("cannot read {}: {error}; {advice}", database.display()));
+            DatabaseReport { refusals, ..DatabaseReport::default() }
         }
     }
-    refusals
 }
 
 fn space_refusal(config: &Config, state_bytes: u64) -> Result<Option<String>, StorageError> {

@@ -2,9 +2,9 @@
 //!
 //! In each round, a node collects the handshakes of **all** members, and derives its next step from them alone:
 //!
-//! 1. The source is the member with the most advanced database. A witness is a member that has no change in its WAL
-//!    beyond that database. Each acknowledged write is in the WAL of a majority, so the database has all of them if every
-//!    majority contains a witness: if at least half of the members are witnesses.
+//! 1. The source is the member with the most advanced database, of those that `comparison.rs` trusts. A witness is a
+//!    member that has no change in its WAL beyond that database. Each acknowledged write is in the WAL of a majority, so
+//!    the database has all of them if every majority contains a witness: if at least half of the members are witnesses.
 //! 2. The source restarts to import its database.
 //! 3. Once it has, every member locks etcd out.
 //! 4. Once all have, the source sends the join grants and joins last. The others cannot campaign until they have received
@@ -22,6 +22,8 @@ use kvorum_config::{EtcdPosition, InitialCluster, InitialMember};
 use kvorum_core::NodeId;
 use kvorum_core::error::Error;
 
+use super::comparison::{Comparison, Replica, revisions_to_hash};
+use super::key_hashes::hashes_at;
 use crate::context::NodeContext;
 use crate::members::Members;
 use crate::members::peers::Peers;
@@ -29,6 +31,7 @@ use crate::members::peers::handshake::{HandshakeResponse, TakeoverStatus};
 use crate::members::peers::takeover_status::{REMOVAL_ADVICE, RESTORE_ADVICE, empty_member_advice};
 use crate::openraft_network::transport::{ANY_NODE, PeerError};
 use crate::store::data_dir::ClusterId;
+use crate::tasks;
 
 /// What a node does next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,6 +73,17 @@ impl Participant {
         has_foreign_import || has_foreign_grant
     }
 
+    /// Returns whether its WAL has a change that the database of `source` lacks.
+    fn goes_beyond(&self, source: &Self) -> bool {
+        self.status.position.last_change > source.status.position.applied_index
+    }
+
+    /// Returns whether its database provably has every write that `all` members have acknowledged.
+    fn is_complete(&self, all: &[Self]) -> bool {
+        let witnesses = all.iter().filter(|it| !it.goes_beyond(self)).count();
+        2 * witnesses >= all.len()
+    }
+
     /// Returns whether its disk reserve stays free once it holds a state of `state_bytes`.
     fn has_space_for(&self, state_bytes: u64) -> bool {
         let needed = if self.has_import() { 0 } else { state_bytes };
@@ -95,9 +109,13 @@ impl<'a> Takeover<'a> {
     /// # Errors
     /// A message that says what this node waits for, and what to do.
     pub(super) async fn advance(&self, cluster: &InitialCluster) -> Result<Step, String> {
-        let all = self.participants(cluster).await?;
-        let own = all.iter().find(|it| it.id() == self.node.id()).ok_or("this node is not a member")?;
-        let step = next_step(own, &all)?;
+        let mut all = self.participants(cluster).await?;
+        // Hashing may take long, so the handshakes are then out of date.
+        if self.update_hashes(&all).await? {
+            all = self.participants(cluster).await?;
+        }
+
+        let step = next_step(self.own(&all)?, &all)?;
         let files = self.node.data.etcd_files();
         match step {
             Step::Import => files.request_import().map_err(|error| error.to_string())?,
@@ -105,7 +123,29 @@ impl<'a> Takeover<'a> {
             Step::LockOut => files.lock_out().map_err(|error| error.to_string())?,
             Step::Bootstrap => self.bootstrap_from_import(&all).await.map_err(|error| error.to_string())?,
         }
+        if step == Step::LockOut {
+            warn_of_differences(&all);
+        }
         Ok(step)
+    }
+
+    fn own<'p>(&self, all: &'p [Participant]) -> Result<&'p Participant, &'static str> {
+        all.iter().find(|it| it.id() == self.node.id()).ok_or("this node is not a member")
+    }
+
+    /// Makes this node report its hashes at the revisions of `all` members. Returns whether it had reported others.
+    async fn update_hashes(&self, all: &[Participant]) -> Result<bool, String> {
+        let revisions = revisions_to_hash(&self.own(all)?.status, &replicas(all));
+        if self.peers.takeover_hashes.lock().keys().eq(&revisions) {
+            return Ok(false);
+        }
+
+        let root = self.node.config.data_dir.clone();
+        let hashes = tasks::spawn_blocking(move || hashes_at(&root, &revisions)).await;
+        let hashes =
+            hashes.map_err(|error| format!("cannot hash etcd's keys ({error}); restart this node"))?;
+        *self.peers.takeover_hashes.lock() = hashes;
+        Ok(true)
     }
 
     /// Returns all members, or what is wrong with some. No handshake is older than this node's own.
@@ -172,8 +212,8 @@ fn check_peer(
     id: NodeId,
     peer: &HandshakeResponse,
 ) -> Result<TakeoverStatus, String> {
-    let own_restore = own.takeover.and_then(describe_restore);
-    let Some(status) = peer.takeover else {
+    let own_restore = own.takeover.as_ref().and_then(describe_restore);
+    let Some(status) = &peer.takeover else {
         return Err(describe_outsider(own, peer, own_restore.is_some()));
     };
 
@@ -206,11 +246,11 @@ fn check_peer(
             "has the data directory of another member; check its address and its --data-dir".to_owned()
         );
     }
-    Ok(status)
+    Ok(status.clone())
 }
 
 /// Describes the snapshot that a member was restored from, unless etcd has run on its data.
-fn describe_restore(status: TakeoverStatus) -> Option<String> {
+fn describe_restore(status: &TakeoverStatus) -> Option<String> {
     let EtcdPosition { revision, restored_digest, .. } = status.position;
     Some(format!("was restored to revision {revision} with digest {:016x}", restored_digest?))
 }
@@ -250,27 +290,55 @@ fn names(all: &[Participant], condition: impl Fn(&Participant) -> bool) -> Optio
     (!names.is_empty()).then(|| names.join(", "))
 }
 
-/// Returns the member whose database has every acknowledged write, or why that cannot be proved of any.
+fn replicas(all: &[Participant]) -> Vec<Replica<'_>> {
+    all.iter().map(|it| Replica { id: it.id(), name: &it.member.name, status: &it.status }).collect()
+}
+
+/// Logs the copies that the takeover passes over, because their disks may be faulty.
+fn warn_of_differences(all: &[Participant]) {
+    let detail = Comparison::of(&replicas(all)).map_or_default(|comparison| comparison.describe());
+    if !detail.is_empty() {
+        tracing::warn!(code = "takeover_mismatch", detail, "etcd's members have different data");
+    }
+}
+
+/// Returns a trusted member whose database has every acknowledged write, or why that cannot be proved of any.
 fn prove(all: &[Participant]) -> Result<&Participant, String> {
     let rank =
         |it: &&Participant| (it.status.position.applied_index, it.status.position.revision, Reverse(it.id()));
-    let source = all.iter().max_by_key(rank).ok_or("the cluster has no members")?;
-    let EtcdPosition { applied_index, revision, .. } = source.status.position;
-    let goes_further = |it: &Participant| it.status.position.last_change > applied_index;
-    let witnesses = all.iter().filter(|it| !goes_further(it)).count();
-    if 2 * witnesses < all.len() {
+    let most_advanced = all.iter().max_by_key(rank).ok_or("the cluster has no members")?;
+    if !most_advanced.is_complete(all) {
         return Err(format!(
-            "acknowledged writes may be only in the WAL of {}, because no database goes beyond entry {applied_index}; start etcd on all members, stop its clients, write one key, and stop it with SIGTERM",
-            names(all, goes_further).unwrap_or_default()
+            "acknowledged writes may be only in the WAL of {}, because no database goes beyond entry {}; start etcd on all members, stop its clients, write one key, and stop it with SIGTERM",
+            names(all, |it| it.goes_beyond(most_advanced)).unwrap_or_default(),
+            most_advanced.status.position.applied_index
         ));
     }
-    match names(all, |it| it.status.position.revision > revision) {
-        Some(ahead) => Err(format!(
+
+    // A copy that differs matters only if no other is complete.
+    let comparison = Comparison::of(&replicas(all))?;
+    let best_trusted = all.iter().filter(|it| comparison.trusts(it.id())).max_by_key(rank);
+    let Some(source) = best_trusted.filter(|it| it.is_complete(all)) else {
+        return Err(comparison.blocker());
+    };
+
+    let is_ahead = |it: &Participant| it.status.position.revision > source.status.position.revision;
+    if let Some(ahead) = names(all, |it| is_ahead(it) && comparison.trusts(it.id())) {
+        return Err(format!(
             "etcd's members have diverged: {} has applied more entries than {ahead}, but has a lower revision; start etcd, and replace the member whose data is wrong",
             source.member.name
-        )),
-        None => Ok(source),
+        ));
     }
+
+    // 0.1.0 trusts every copy. If that leads it to another result, it would not follow the others' lock-out.
+    let depends_on_hashes = source.id() != most_advanced.id() || all.iter().any(is_ahead);
+    if depends_on_hashes && let Some(outdated) = names(all, |it| it.status.hashes.is_none()) {
+        return Err(format!(
+            "{}, and Kvorum 0.1.0 cannot pass over a member's data; upgrade Kvorum on {outdated}",
+            comparison.describe()
+        ));
+    }
+    Ok(source)
 }
 
 /// Returns the next step of the member `own`, or what it waits for.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use kvorum_config::{EtcdNode, InitialCluster};
 use tokio::time::Instant;
 
+use super::key_hashes;
 use super::proof::{Step, Takeover};
 use crate::members::Members;
 use crate::members::bootstrap::{ROUND_INTERVAL, WARNING_INTERVAL, blocker_throttle};
@@ -64,6 +65,7 @@ pub(crate) async fn complete_takeover(members: &Members, etcd: &EtcdNode) {
 
 /// Locks etcd out for good, in case an upgrade brings it back, and reports the files that are left of it.
 pub(crate) fn retire_etcd_files(data: &DataDir, etcd: &EtcdNode) {
+    key_hashes::delete_saved(data.root());
     if let Err(error) = data.etcd_files().retire(!etcd.has_bitnami_script) {
         tracing::warn!(code = "metadata_write_failed", %error, "failed to move etcd's files aside and lock it out for good");
         return;

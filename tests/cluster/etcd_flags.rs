@@ -2,6 +2,8 @@
 
 mod bitnami_volume;
 mod force;
+mod etcd_data;
+mod minority_copy;
 mod relative_dir;
 mod root_password;
 

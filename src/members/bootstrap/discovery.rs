@@ -277,7 +277,7 @@ fn availability_blocker(peer: &HandshakeResponse, id: Option<NodeId>, key: Optio
         };
         return Some(format!("belongs to cluster {cluster}, which already exists: {advice}"));
     }
-    if let Some(takeover) = peer.takeover {
+    if let Some(takeover) = &peer.takeover {
         let advice = empty_member_advice(takeover.position.restored_digest.is_some());
         return Some(format!(
             "has data of etcd, and this node has none; check this node's --data-dir. {advice}"

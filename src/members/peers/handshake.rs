@@ -259,6 +259,7 @@ impl Peers {
                 .then(|| node.state_machine.mvcc().disk_bytes()),
             available_bytes: disk.free.saturating_sub(node.space.reserve()),
             is_locked_out: node.data.etcd_files().is_locked_out(),
+            hashes: Some(self.takeover_hashes.lock().clone()),
         })
     }
 

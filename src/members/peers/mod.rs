@@ -18,6 +18,7 @@ use kvorum_core::NodeId;
 use parking_lot::Mutex;
 
 use self::client_addrs::ClientAddrs;
+use self::takeover_status::KeyHashes;
 use crate::consensus::Consensus;
 use crate::context::NodeContext;
 
@@ -34,6 +35,8 @@ pub struct Peers {
     pub(crate) cert_expires_in_seconds: OnceLock<Box<dyn Fn() -> i64 + Send + Sync>>,
     /// Set once this node, which has etcd's flags, has confirmed that it is a member.
     pub(crate) has_served: AtomicBool,
+    /// The hashes that this node reports during a takeover.
+    pub(crate) takeover_hashes: Mutex<KeyHashes>,
 }
 
 impl Peers {
@@ -46,6 +49,7 @@ impl Peers {
             statuses: tokio::sync::watch::Sender::default(),
             applied_indexes: Mutex::default(),
             has_served: AtomicBool::new(false),
+            takeover_hashes: Mutex::default(),
         });
         peers.node.runtime.spawn(poll::run(Arc::downgrade(&peers), consensus.raft_status.clone()));
         peers

@@ -1,11 +1,16 @@
 //! What a handshake reports about a takeover, and what an operator should do about a member that blocks one. That member
 //! takes no part in it, but logs the same advice as the others.
 
+use std::collections::BTreeMap;
+
 use kvorum_config::EtcdPosition;
 use serde::{Deserialize, Serialize};
 
+/// The hash of a member's keys in etcd, by revision. It is `None` if the revision is compacted or cannot be read.
+pub(crate) type KeyHashes = BTreeMap<i64, Option<u64>>;
+
 /// A node's progress in taking over etcd's data.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakeoverStatus {
     /// The position of etcd's data, which cannot change during this incarnation.
     pub position: EtcdPosition,
@@ -15,6 +20,9 @@ pub struct TakeoverStatus {
     pub available_bytes: u64,
     /// Whether etcd can no longer start on the node's data directory.
     pub is_locked_out: bool,
+    /// Its hashes at the members' revisions, once it has computed them. Absent if it runs 0.1.0, which computes none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hashes: Option<KeyHashes>,
 }
 
 /// How to restore a member so that it matches others that were restored.

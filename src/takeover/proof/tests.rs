@@ -9,8 +9,13 @@ use super::*;
 fn members(positions: &[(u64, u64)]) -> Vec<Participant> {
     let member = |(id, &(applied_index, last_change)): (NodeId, _)| {
         let position = EtcdPosition { applied_index, last_change, revision: 5, restored_digest: None };
-        let status =
-            TakeoverStatus { position, imported_bytes: None, available_bytes: 100, is_locked_out: false };
+        let status = TakeoverStatus {
+            position,
+            imported_bytes: None,
+            available_bytes: 100,
+            is_locked_out: false,
+            hashes: None,
+        };
         let handshake = json!({
             "node_id": id, "initialized": false, "feature_level": 1, "incarnation": "i", "takeover": status,
         });
@@ -28,6 +33,28 @@ fn locked_out() -> Vec<Participant> {
         member.status.is_locked_out = true;
     }
     all
+}
+
+/// Returns members with these histories, which have one letter for the change at each revision. The revisions before a
+/// capital letter are compacted. Each member's WAL ends where its database does.
+fn with_histories(histories: &[&str]) -> Vec<Participant> {
+    let positions: Vec<_> = histories.iter().map(|it| (it.len() as u64, it.len() as u64)).collect();
+    let mut all = members(&positions);
+    for (member, history) in all.iter_mut().zip(histories) {
+        let compacted = history.find(char::is_uppercase).unwrap_or_default();
+        let hash = |length: usize| {
+            let keys = history[..length].to_lowercase();
+            (length as i64, (length > compacted).then(|| u64::from(crc32c::crc32c(keys.as_bytes()))))
+        };
+        member.status.position.revision = history.len() as i64;
+        member.status.hashes = Some((1..=history.len()).map(hash).collect());
+    }
+    all
+}
+
+/// Returns the name of the source, or why there is none.
+fn verdict(all: &[Participant]) -> String {
+    prove(all).map_or_else(|blocker| blocker, |source| source.member.name.clone())
 }
 
 fn steps(all: &[Participant]) -> Vec<Option<Step>> {
@@ -64,6 +91,69 @@ fn proof_holds_exactly_if_every_majority_contains_a_witness() {
             let is_safe = majorities.iter().all(|majority| majority & witnesses != 0);
             assert_eq!(prove(&members(&positions)).is_ok(), is_safe, "{positions:?}");
         }
+    }
+}
+
+#[test]
+fn source_agrees_with_the_majority_of_those_that_can_be_compared() {
+    for (histories, expected) in [
+        (&["ab", "ab", "ab"][..], "n1"),
+        (&["xb", "ab", "ab"], "n2"),
+        (&["ab", "xb", "ab"], "n1"),
+        // The lowest revision decides, even if the highest has no majority.
+        (&["xbc", "a", "abc"], "n3"),
+        (&["abc", "x", "abc"], "n1"),
+        (&["abx", "a", "abc", "abc", "ab"], "n3"),
+        // No other member has the extra revision in its WAL, so it was never acknowledged.
+        (&["xbc", "ab", "ab"], "n2"),
+        (&["abC", "x", "abC"], "n1"),
+        (&["x", "ab", "abC"], "n3"),
+        // The difference between the first two is settled at revision 3.
+        (&["abc", "x", "abC"], "n1"),
+        (&["ab", "xb"], "the data of n1, n2 differs at revision 2, and no majority"),
+        (&["ab", "xb", "yb"], "the data of n1, n2, n3 differs at revision 2, and no majority"),
+        (&["ab", "ax", "a"], "the data of n1, n2 differs at revision 2, and no majority"),
+        (&["aB", "xB", "a"], "the data of n1, n2 differs at revision 2, and no majority"),
+    ] {
+        let found = verdict(&with_histories(histories));
+        assert!(found.starts_with(expected), "{histories:?}: {found}");
+    }
+}
+
+#[test]
+fn members_wait_if_only_a_differing_copy_is_up_to_date() {
+    let mut all = with_histories(&["xbc", "ab", "a"]);
+    all[1].status.position.last_change = 3;
+    assert_eq!(steps(&all), [None; 3]);
+    let blocker = verdict(&all);
+    assert!(blocker.starts_with("the data of n1 differs from that of n2, n3 at revision 1"), "{blocker}");
+    assert!(blocker.contains(REMOVAL_ADVICE), "{blocker}");
+}
+
+#[test]
+fn source_keeps_its_import_while_a_restarted_member_hashes() {
+    let mut all = with_histories(&["xb", "ab", "ab"]);
+    assert_eq!(steps(&all), [None, Some(Import), None]);
+    all[1].status.imported_bytes = Some(10);
+    for restarted in 0..3 {
+        let mut all = all.clone();
+        all[restarted].status.hashes = Some([].into());
+        assert_eq!(steps(&all), [None; 3]);
+    }
+    assert_eq!(steps(&all), [Some(LockOut); 3]);
+}
+
+#[test]
+fn member_without_hashes_blocks_only_if_it_would_choose_another_source() {
+    for (histories, expected) in [
+        (&["ab", "ab", "ab"][..], "n1"),
+        (&["ab", "xb", "abc"], "n3"),
+        (&["ab", "xb", "ab", "ab"], "n1"),
+        (&["xb", "ab", "ab", "ab"], "upgrade Kvorum on n4"),
+    ] {
+        let mut all = with_histories(histories);
+        all.last_mut().unwrap().status.hashes = None;
+        assert!(verdict(&all).ends_with(expected), "{histories:?}: {}", verdict(&all));
     }
 }
 
