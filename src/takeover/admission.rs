@@ -2,14 +2,15 @@
 
 use std::os::unix::fs::MetadataExt as _;
 
-use kvorum_config::{Config, ETCD_MEMBER_DIR, etcd_data_dir};
+use kvorum_config::{Config, ETCD_MEMBER_DIR, TlsIdentity, etcd_data_dir};
 use kvorum_etcd_snapshot::EtcdDir;
 
 use super::etcd_hashes::{HashComparison, compare_hashes};
+use super::restored::{self, RestoredData};
 use super::{Host, TakeoverError, prepare};
 
-/// Admits etcd's data in `dir`, and records its digest in `config` if it was just restored. The start of the node checks the
-/// database.
+/// Admits etcd's data in `dir`, and records its digest in `config` if it was just restored. The start of the node checks any
+/// other database. Creates nothing in a directory that it refuses.
 ///
 /// # Errors
 /// [`TakeoverError::Refused`] with all reasons against it.
@@ -27,16 +28,34 @@ pub fn admit(
         return Err(TakeoverError::Refused(refusals));
     }
     if dir.is_restored {
-        let digest = host.with_liveness(config, "reading the restored data", || dir.digest());
-        let digest = digest.map_err(|error| {
-            TakeoverError::Refused(vec![format!("{error}; restore the snapshot again, into a new directory")])
-        })?;
+        let read = || RestoredData::read(dir);
+        let data = host.with_liveness(&without_new_certificates(config), "reading the restored data", read);
+        let RestoredData { digest, omissions } =
+            data.map_err(|reason| TakeoverError::Refused(vec![reason]))?;
+        if let Some(omissions) = omissions
+            && !config.allow_incomplete
+        {
+            return Err(TakeoverError::Refused(vec![restored::refusal(&omissions)]));
+        }
+
         let cluster = config.etcd.as_mut().and_then(|etcd| etcd.initial_cluster.as_mut());
         if let Some(position) = cluster.and_then(|cluster| cluster.etcd_data.as_mut()) {
             position.restored_digest = Some(digest);
         }
     }
     Ok(())
+}
+
+/// Returns `config` without the self-signed certificates that serving probes would generate in a new data directory.
+fn without_new_certificates(config: &Config) -> Config {
+    let mut config = config.clone();
+    let is_new = !config.data_dir.exists();
+    for side in [&mut config.security.tls.clients, &mut config.security.tls.peers] {
+        if is_new && side.identity == TlsIdentity::SelfSigned {
+            side.identity = TlsIdentity::None;
+        }
+    }
+    config
 }
 
 /// What the checks before a takeover have found.
@@ -53,11 +72,18 @@ pub struct Findings {
 /// Runs all checks of etcd's data in `dir` that need no write.
 pub fn check(config: &Config, dir: &EtcdDir, forces_new_cluster: bool, host: &impl Host) -> Findings {
     let mut refusals = refusals(config, dir, forces_new_cluster);
-    if !dir.is_restored {
+    let mut warnings = Vec::new();
+    if dir.is_restored {
+        match RestoredData::read(dir).map(|data| data.omissions) {
+            Ok(None) => {}
+            Ok(Some(omissions)) if config.allow_incomplete => warnings.push(omissions),
+            Ok(Some(omissions)) => refusals.push(restored::refusal(&omissions)),
+            Err(reason) => refusals.push(reason),
+        }
+    } else {
         refusals.extend(prepare::inspect(config, host, dir.is_running).refusals);
     }
 
-    let mut warnings = Vec::new();
     let path = etcd_data_dir(&config.data_dir).display();
     if config.data_dir.is_relative() {
         warnings.push(format!(

@@ -3,8 +3,8 @@
 //! Revisions and history are preserved. Only one member imports, so that all have identical state, including one peer
 //! key. `force_new_cluster` in `IDENTITY` marks the state as complete; an interrupted import begins again.
 //!
-//! The data of an etcd that has run must be taken over exactly. A restore may be an operator's last resort, so it is not
-//! scanned, and its import omits what it must, with a warning.
+//! The data of an etcd that has run must be taken over exactly. That of a restore has the fewer checks of
+//! `restored.rs` instead of the scan, and its import omits what it must, with a warning.
 
 use std::collections::{HashMap, HashSet};
 use std::error::Error;
@@ -83,7 +83,7 @@ pub(crate) fn scan(database: &Path, is_running: bool) -> Result<DatabaseReport, 
         let etcd::Event::Put(put) = &event else { continue };
         report.state_bytes += put.value.len() as u64;
 
-        if key.len() > KEY_BYTES_CEILING || put.value.len() > VALUE_BYTES_CEILING {
+        if is_oversized(put) {
             oversized = Some(show_key(key));
         }
         if is_latest && put.lease != 0 && !leases.contains(&put.lease) {
@@ -137,7 +137,11 @@ fn metadata_refusals(reader: &etcd::Reader) -> Result<Vec<String>, etcd::ReadErr
     Ok(refusals)
 }
 
-fn show_key(key: &[u8]) -> String {
+pub(super) fn is_oversized(put: &etcd::KeyValue) -> bool {
+    put.key.len() > KEY_BYTES_CEILING || put.value.len() > VALUE_BYTES_CEILING
+}
+
+pub(super) fn show_key(key: &[u8]) -> String {
     let (shown, rest) = key.split_at(key.len().min(MAX_SHOWN_KEY_BYTES));
     format!("\"{}{}\"", shown.escape_ascii(), if rest.is_empty() { "" } else { "…" })
 }

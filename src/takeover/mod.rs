@@ -1,7 +1,7 @@
 //! Takeover: the members of a stopped or freshly restored etcd cluster bootstrap a cluster from its data.
 //!
 //! - `admission.rs` checks the options, the membership and the WAL, and runs all checks for `etcd check-takeover`, which
-//!   also compares the running members (`etcd_hashes.rs`).
+//!   also compares the running members (`etcd_hashes.rs`). It checks a restored database too (`restored.rs`).
 //! - `prepare.rs` precedes each start of the node. It checks the database, and on one member imports it (`import.rs`).
 //! - `rounds.rs` repeats the proof of `proof.rs` on the running node, until the new cluster has committed an entry. The
 //!   source must pass the comparison (`comparison.rs`) of the members' hashes (`key_hashes.rs`).
@@ -15,6 +15,7 @@ pub(crate) mod import;
 mod key_hashes;
 mod prepare;
 mod proof;
+mod restored;
 pub(crate) mod rounds;
 
 use kvorum_config::Config;

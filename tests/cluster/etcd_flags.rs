@@ -1,8 +1,9 @@
 //! Tests nodes started with etcd's flags: each with the same `--initial-cluster`, in any order.
 
 mod bitnami_volume;
-mod force;
 mod etcd_data;
+mod force;
+mod incomplete_restore;
 mod minority_copy;
 mod relative_dir;
 mod root_password;

@@ -152,6 +152,8 @@ pub struct Config {
     pub feature_level: u8,
     /// Whether the cluster may raise its feature level without an operator's command.
     pub auto_finalize: bool,
+    /// Whether the node starts on what `etcdutl` has restored, even if its import must skip keys or leases.
+    pub allow_incomplete: bool,
 }
 
 /// Logging settings of a node.
@@ -293,6 +295,7 @@ impl Config {
             etcd: None,
             feature_level: FEATURE_LEVEL,
             auto_finalize: named!(options.auto_finalize).required()?,
+            allow_incomplete: options.allow_incomplete == Some(true),
         })
     }
 }

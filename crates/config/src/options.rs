@@ -162,6 +162,11 @@ options! {
     #[arg(env = "KVORUM_AUTO_FINALIZE", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = NODE)]
     auto_finalize: bool = Some(true);
 
+    /// With etcd's flags, start on a directory that etcdutl has restored even if keys or leases in it must be
+    /// skipped (default false)
+    #[arg(env = "KVORUM_ALLOW_INCOMPLETE", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = NODE)]
+    allow_incomplete: bool = Some(false);
+
     /// Time allowed at shutdown for draining requests and transferring leadership (default 8s)
     #[arg(env = "KVORUM_SHUTDOWN_TIMEOUT", value_name = "DURATION", help_heading = NODE)]
     shutdown_timeout: TimeSpan = Some(TimeSpan::from_secs(8));

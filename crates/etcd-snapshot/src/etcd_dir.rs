@@ -117,12 +117,17 @@ impl EtcdDir {
     }
 
     /// Reads the whole database, and returns a digest of the keys, their history, leases, users and roles. It is independent
-    /// of the tool that restored them.
+    /// of the tool that restored them. `inspect` sees each event, in order.
     ///
     /// # Errors
     /// `Corrupt`, `Undecodable` or `Io`.
-    pub fn digest(&self) -> Result<u64, ReadError> {
-        compute_digest(&self.database)
+    pub fn digest(&self, inspect: impl FnMut(&Event)) -> Result<u64, ReadError> {
+        compute_digest(&self.database, inspect)
+    }
+
+    /// Returns the database.
+    pub fn database(&self) -> &Reader {
+        &self.database
     }
 }
 
@@ -189,7 +194,7 @@ fn read_membership(
 }
 
 /// Returns the digest of the database's data. Uses a few dozen bytes of memory per key.
-fn compute_digest(reader: &Reader) -> Result<u64, ReadError> {
+fn compute_digest(reader: &Reader, mut inspect: impl FnMut(&Event)) -> Result<u64, ReadError> {
     // Items are hashed separately and summed, so that their order does not matter.
     let hash = |kind: &str, bytes: &[u8]| {
         let mut digest = Context::new(&SHA256);
@@ -207,7 +212,9 @@ fn compute_digest(reader: &Reader) -> Result<u64, ReadError> {
     // A restore may or may not finish a scheduled compaction, so count only what survives it.
     let mut live_at_compaction = HashMap::new();
     for event in reader.keys() {
-        match event? {
+        let event = event?;
+        inspect(&event.1);
+        match event {
             (at, Event::Put(put)) if at.main <= compacted => {
                 live_at_compaction.insert(hash("key", &put.key), hash("put", &put.encode_to_vec()));
             }

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::path::Path;
 
-use kvorum_etcd_snapshot::{EtcdDir, Event, KeyValue, Revision, SnapshotInfo, Writer};
+use kvorum_etcd_snapshot::{EtcdDir, Event, KeyValue, Lease, Revision, SnapshotInfo, Writer};
 use prost::encoding::{bytes, uint64};
 use serde_json::{Map, Value, json};
 
@@ -22,11 +22,15 @@ const PUT_REQUEST: &[u8] = b"\x22\x00";
 pub(super) struct EtcdData {
     /// The put at each revision from 2 on. Their keys must differ.
     pub(super) puts: Vec<KeyValue>,
+    /// The IDs of the leases.
+    pub(super) leases: Vec<i64>,
     pub(super) compact_revision: Option<i64>,
     /// Index of the last entry in the database.
     pub(super) applied_index: u64,
     /// Index of the last put in the WAL. Only empty entries follow it.
     pub(super) last_change: u64,
+    /// Whether it is as `etcdutl snapshot restore` leaves it.
+    pub(super) is_restored: bool,
 }
 
 impl EtcdData {
@@ -62,12 +66,15 @@ impl EtcdData {
         for put in &self.puts {
             writer.push(Revision { main: put.mod_revision, sub: 0 }, &Event::Put(put.clone())).unwrap();
         }
+        for &id in &self.leases {
+            writer.lease(&Lease { id, ttl: 60, remaining_ttl: 0 }).unwrap();
+        }
         writer.finish().unwrap();
     }
 
     /// Writes the WAL of `member_id`, and a snapshot with the v2 `store`.
     fn write_log(&self, dir: &Path, member_id: u64, store: &Value) {
-        let (index, term) = (1, 2);
+        let (index, term) = if self.is_restored { (self.applied_index, 1) } else { (1, 2) };
         let snapshot = message(&[], &[(1, store.to_string().into_bytes())]);
         let snap_file = message(&[(1, crc32c(0, &snapshot).into())], &[(2, snapshot)]);
         fs::write(dir.join(format!("member/snap/{term:016x}-{index:016x}.snap")), snap_file).unwrap();
