@@ -52,8 +52,8 @@ pub(super) fn await_first_start(
     data: &Arc<DataDir>,
     runtime: &Runtime,
 ) -> Result<(), StartError> {
-    // All members take part in a takeover, and it waits for any that belongs to a cluster.
-    if config.takeover().is_some() {
+    // The data of an etcd that has run replaces no cluster.
+    if config.takeover().is_some_and(|(_, position)| position.restored_digest.is_none()) {
         return Ok(());
     }
     match OldCluster::pending(data)? {

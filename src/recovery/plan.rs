@@ -19,6 +19,7 @@ use kvorum_core::NodeId;
 use super::RecoveryError;
 use super::data_loss::{Risk, assess_risk};
 use super::new_cluster::remove_log;
+use super::old_cluster::OldCluster;
 use super::salvage::SalvageSource;
 use super::survivor::{Survivor, last_id};
 use crate::store::data_dir::DataDir;
@@ -40,11 +41,15 @@ pub struct Sealed {
 }
 
 impl Sealed {
-    /// Takes the last step of a recovery, which the node would also take at its start.
+    /// Takes the last step of a recovery, which the node would also take at its start. If it `replaces_running`, a recovered
+    /// node no longer waits for its old cluster.
     ///
     /// # Errors
     /// [`RecoveryError`] on I/O errors.
-    pub fn finish(&self) -> Result<(), RecoveryError> {
+    pub fn finish(&self, replaces_running: bool) -> Result<(), RecoveryError> {
+        if replaces_running {
+            OldCluster::forget(&self.data)?;
+        }
         Ok(remove_log(&self.data)?)
     }
 

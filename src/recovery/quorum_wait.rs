@@ -3,7 +3,7 @@
 //! Only a response counts, so a real disaster costs one handshake timeout at most.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -130,6 +130,11 @@ async fn listed_addrs(config: &Config, old: &OldCluster) -> BTreeSet<String> {
     {
         addrs.extend(members.values().cloned());
     }
+
+    // A takeover waits by itself for those of its members that belong to a cluster.
+    for member in config.takeover().into_iter().flat_map(|(cluster, _)| cluster.members.values()) {
+        addrs.remove(&member.addr);
+    }
     addrs.remove(&config.network.advertise_addr);
     addrs
 }
@@ -140,10 +145,18 @@ async fn is_own_addr(config: &Config, addr: &str) -> bool {
     if addr == network.advertise_addr {
         return true;
     }
+
+    let etcd_listeners = config.etcd.iter().flat_map(|etcd| &etcd.peers).map(|listener| &listener.addr);
     let listen_addr = network.peer_addr.as_ref().unwrap_or(&network.http_addr);
-    let (theirs, advertised, bound) =
-        tokio::join!(resolve(addr), resolve(&network.advertise_addr), resolve(listen_addr));
-    !theirs.is_disjoint(&(&advertised | &bound))
+    let own = etcd_listeners.chain([listen_addr, &network.advertise_addr]).map(|addr| resolve(addr));
+    let (targets, own) = tokio::join!(resolve(addr), join_all(own));
+    own.iter().flatten().any(|own| targets.iter().any(|target| reaches(*target, *own)))
+}
+
+/// Returns whether a connection to `target` arrives at a listener on `own`.
+fn reaches(target: SocketAddr, own: SocketAddr) -> bool {
+    let is_local = || UdpSocket::bind((target.ip(), 0)).is_ok();
+    target == own || (own.ip().is_unspecified() && own.port() == target.port() && is_local())
 }
 
 async fn resolve(addr: &str) -> BTreeSet<SocketAddr> {
@@ -180,10 +193,16 @@ mod tests {
     async fn stored_members_are_listed_unless_the_node_is_a_copy_at_another_address() {
         let members = [(1, "127.0.0.1:1"), (2, "127.0.0.1:2")].map(|(id, addr)| (id, addr.to_owned()));
         let old = OldCluster::Recovered { cluster_id: "a".to_owned(), members: members.into() };
-        for (advertised, is_listed) in [("127.0.0.1:1", true), ("localhost:1", true), ("127.0.0.1:3", false)]
-        {
+        for (advertised, listen_addr, is_listed) in [
+            ("127.0.0.1:1", "127.0.0.1:3", true),
+            ("localhost:1", "127.0.0.1:3", true),
+            ("127.0.0.1:3", "127.0.0.1:3", false),
+            ("127.0.0.2:1", "0.0.0.0:1", true),
+            ("127.0.0.2:3", "0.0.0.0:3", false),
+        ] {
             let mut config = Config::with_defaults(1, "data");
             config.network.advertise_addr = advertised.to_owned();
+            config.network.peer_addr = Some(listen_addr.to_owned());
             assert_eq!(listed_addrs(&config, &old).await.contains("127.0.0.1:2"), is_listed, "{advertised}");
         }
     }

@@ -101,6 +101,15 @@ async fn recovered_node_waits_for_its_former_members_and_fences_them_only_with_t
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repeating_the_recovery_with_force_ends_the_wait() {
+    let mut cluster = recovered_beside_quorum(Builder::new()).await;
+    let data = cluster.nodes[&3].data_dir();
+    Cli::new(&cluster).ok(&["recover", "--yes", "--force", "--data-dir", data.to_str().unwrap()]).await;
+    cluster.node(3).start().await;
+    assert_fenced(&mut cluster, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovered_copy_at_another_address_starts_beside_the_quorum() {
     let mut cluster = recovered_beside_quorum(Builder::new()).await;
     cluster.node(3).set_addr(&free_addr());

@@ -248,7 +248,7 @@ async fn recover(dirs: &[PathBuf]) -> Result<NodeId, RecoveryError> {
             recovery::execute(&plan, Options::default()).await?;
             Ok(plan.chosen().data.node_id())
         }
-        Inspection::Sealed(sealed) => sealed.finish().map(|()| sealed.data.node_id()),
+        Inspection::Sealed(sealed) => sealed.finish(false).map(|()| sealed.data.node_id()),
     }
 }
 

@@ -77,7 +77,7 @@ impl RecoverArgs {
 pub(super) fn recover(args: &RecoverArgs) -> Result<Report, RecoveryError> {
     let plan = match recovery::plan(&args.data_dirs)? {
         Inspection::Planned(plan) => plan,
-        Inspection::Sealed(sealed) => return finish_interrupted(&sealed, args.yes),
+        Inspection::Sealed(sealed) => return finish_interrupted(&sealed, args),
     };
 
     // Report what a recovery from the chosen directory means. Without --yes, that is all.
@@ -109,9 +109,9 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, RecoveryError> {
 }
 
 /// Completes a recovery that was interrupted in its last steps.
-fn finish_interrupted(sealed: &Sealed, confirmed: bool) -> Result<Report, RecoveryError> {
-    if confirmed {
-        sealed.finish()?;
+fn finish_interrupted(sealed: &Sealed, args: &RecoverArgs) -> Result<Report, RecoveryError> {
+    if args.yes {
+        sealed.finish(args.force)?;
     }
     let data = &sealed.data;
     let dir = data.root().display().to_string();
