@@ -16,7 +16,7 @@ use crate::backups::etcd_import::ENGINE_OPTIONS;
 use crate::recovery::error::{RecoveryError, source_error};
 use crate::recovery::revision_bump::unix_time;
 use crate::store::data_dir::create_dir;
-use crate::store::replay::{self, ReplayError, Replayed, Until, UntimedInterval};
+use crate::store::replay::{self, Object, ReplayError, Replayed, Until, UntimedInterval};
 
 /// How far the clock of whoever names a time may be ahead of this machine's.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
@@ -42,6 +42,8 @@ pub struct Replay {
     pub replayed: Replayed,
     /// Errors for the unusable objects that the restore worked around.
     pub(super) skipped: Vec<String>,
+    /// The latest base backup among them that precedes the target.
+    skipped_base: Option<Position>,
     /// The requested time, if the target is one.
     requested_ms: Option<u64>,
     unencrypted_until_ms: Option<u64>,
@@ -59,10 +61,17 @@ impl Replay {
         Some(format!("the archive ends at {}, {age} before the requested time", format_time(newest.time_ms)))
     }
 
-    /// Describes the changes that may precede the requested time and are missing, given the restored `auth_version`. An
-    /// interval without times hides none if it has no changes.
+    /// Describes the changes that may precede the target and are missing, given the restored `auth_version`. An interval
+    /// without times hides none if it has no changes.
     pub(super) fn shortfall(&self, auth_version: u64) -> Option<String> {
         let Replayed { revision, untimed, .. } = self.replayed;
+        if let Some(base) = self.skipped_base.filter(|base| base.revision > revision) {
+            return Some(format!(
+                "the base backup at revision {} is unusable, and the log before it ends at revision {revision}",
+                base.revision
+            ));
+        }
+
         let interval = untimed?;
         let has_changes = interval.last_revision > revision || interval.last_auth_version > auth_version;
         has_changes.then(|| describe_untimed(interval, revision))
@@ -134,11 +143,28 @@ impl ArchiveSource {
             Until::Time(time_ms) => Some(time_ms),
             Until::Revision(_) | Until::Newest => None,
         };
+        let skipped_base = skipped.iter().filter_map(|error| self.base_before_target(error)).max();
         let skipped = skipped.iter().map(ToString::to_string).collect();
         Ok((
-            Replay { replayed, skipped, requested_ms, unencrypted_until_ms: self.unencrypted_until_ms },
+            Replay {
+                replayed,
+                skipped,
+                skipped_base,
+                requested_ms,
+                unencrypted_until_ms: self.unencrypted_until_ms,
+            },
             store,
         ))
+    }
+
+    /// Returns the base backup that `error` concerns, if the target includes it.
+    fn base_before_target(&self, error: &ReplayError) -> Option<Position> {
+        let ReplayError::BadObject { object: Object::Base(base), .. } = *error else { return None };
+        match self.until {
+            Until::Newest => Some(base),
+            Until::Revision(revision) => (base.revision <= revision).then_some(base),
+            Until::Time(time_ms) => (base.time_ms <= time_ms).then_some(base),
+        }
     }
 
     /// Returns how many keys differ between `revision` and `end`, or `None` if the history does not go back
@@ -171,7 +197,7 @@ async fn ensure_not_in_future(archive: &Archive, time_ms: u64) -> Result<(), Rec
     if end.is_some_and(|end| time_ms <= end.time_ms) {
         return Ok(());
     }
-    let hint = "times are UTC unless followed by an offset such as +01:00; `restore` takes a revision as --to-revision";
+    let hint = "times are UTC unless followed by an offset such as +01:00; `restore` takes a revision as --to-revision, and restores the latest state without either";
     Err(RecoveryError::new("invalid_input", format!("{} is in the future", format_time(time_ms))).hint(hint))
 }
 

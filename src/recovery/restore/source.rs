@@ -98,7 +98,7 @@ pub enum Origin {
     /// An etcd snapshot.
     Etcd(ImportSummary),
     /// An archive.
-    Archive(Replay),
+    Archive(Box<Replay>),
 }
 
 impl Origin {
@@ -206,7 +206,7 @@ impl Source {
             }
             Self::Archive(archived) => {
                 let (replay, store) = archived.replay(dir, progress)?;
-                (Origin::Archive(replay), None, store)
+                (Origin::Archive(Box::new(replay)), None, store)
             }
         };
         self.check(&store, &origin)?;

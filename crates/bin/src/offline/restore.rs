@@ -219,7 +219,7 @@ fn loss_summary(restored: &Restored) -> String {
     if later == 0 {
         // The source cannot know what its cluster acknowledged later.
         let lost = match restored.origin {
-            Origin::Etcd(_) if restored.is_incomplete => {
+            Origin::Etcd(_) | Origin::Archive(_) if restored.is_incomplete => {
                 "what the notes below name; any later writes are lost"
             }
             Origin::Archive(_) if restored.origin.is_truncated() => "the unreadable end of the archive",

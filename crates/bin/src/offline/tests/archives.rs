@@ -179,6 +179,25 @@ fn interval_without_times_is_refused_only_if_something_changed_in_it() {
 }
 
 #[test]
+fn restore_fails_if_only_an_unusable_base_backup_has_the_last_changes() {
+    let dir = tempfile::tempdir().unwrap();
+    let target = write_archive(dir.path(), ONE, NOON);
+    let archive = Target::open(text(&target), None).unwrap().archive(ONE);
+    run(async {
+        let begin = Position { index: 20, revision: 21, time_ms: NOON + 20_000 };
+        let mut base = archive.write_base(&begin).await.unwrap();
+        base.write("corrupt".into()).await.unwrap();
+        base.finish().await.unwrap();
+    });
+
+    let from = ["--from", text(&target), "--dry-run"];
+    assert_eq!(restored(&from).unwrap_err().code, "restore_incomplete");
+    for more in [&["--allow-incomplete"][..], &["--to-revision", "11"]] {
+        assert_eq!(restored(&[&from, more].concat()).unwrap().json["revision"], 11);
+    }
+}
+
+#[test]
 fn lost_segment_error_offers_a_revision_that_can_be_restored() {
     // The first segment, one in the middle, and the last one before a segment without entries.
     for (lost, offered) in [(0, 1), (1, 6), (2, 11)] {
