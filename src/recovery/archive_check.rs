@@ -10,7 +10,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use kvorum_archive::{Archive, Key, Position, Target};
+use futures_util::future::join_all;
+use kvorum_archive::{Archive, ArchiveError, Key, Position, Target};
+use kvorum_backup_format::ReadError;
 use kvorum_core::codec::Reader;
 use tokio::time::{sleep, timeout};
 
@@ -19,12 +21,12 @@ use super::restore::Progress;
 use crate::backups::etcd_import::ENGINE_OPTIONS;
 use crate::store::data_dir::{ArchiveLocation, create_dir, remove_dir, test_restore_dir};
 use crate::store::log::codec::read_entry;
-use crate::store::replay::{self, ReplayError, Until};
+use crate::store::replay::{self, ReplayError, Replayed, Until};
 use crate::{Entry, LogId};
 
-/// How long to wait for the archive, which may have been lost with the cluster.
+/// How long to wait for the archive's first response, because it may have been lost with the cluster.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a test restore may go without progress.
+/// How long an archive that has responded may take for one timeline, or leave a test restore without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How an archive relates to the survivors.
@@ -36,8 +38,17 @@ pub enum ArchiveComparison {
     LaterEntries,
     /// It has no later entries.
     NotAhead,
-    /// It cannot be read or restored, for this reason.
+    /// It has later entries, which cannot be restored for this reason.
+    Unrestorable(String),
+    /// It cannot be read, for this reason.
     Unreadable(String),
+}
+
+impl ArchiveComparison {
+    /// Returns whether the archive proves that the survivors lack committed entries.
+    pub fn has_later_entries(&self) -> bool {
+        matches!(self, Self::Ahead(_) | Self::LaterEntries | Self::Unrestorable(_))
+    }
 }
 
 /// A state in the archive that is later than that of the survivors.
@@ -55,17 +66,23 @@ pub struct LaterState {
 
 /// Compares the listing of the archive at `location` with the log of `plan`.
 pub async fn compare_archive(location: &ArchiveLocation, plan: &Plan) -> ArchiveComparison {
-    let Ok(found) = timeout(ARCHIVE_TIMEOUT, find_timeline(location, plan)).await else {
-        return ArchiveComparison::Unreadable(format!("it did not respond within {ARCHIVE_TIMEOUT:?}"));
-    };
-    let compared =
-        found.and_then(|found| found.map_or(Ok(ArchiveComparison::NotAhead), |it| it.compare(plan)));
-    compared.unwrap_or_else(|error| ArchiveComparison::Unreadable(error.to_string()))
+    match find_timeline(location, plan).await {
+        Ok(Some(timeline)) => timeline.compare(plan),
+        Ok(None) => ArchiveComparison::NotAhead,
+        Err(error) => ArchiveComparison::Unreadable(error.to_string()),
+    }
+}
+
+/// Returns the output of `request`, or an error once it has taken longer than `limit`.
+async fn within<T>(limit: Duration, request: impl Future<Output = T>) -> Result<T, String> {
+    timeout(limit, request).await.map_err(|_| format!("it did not respond within {limit:?}"))
 }
 
 /// One timeline, and how it relates to the survivor's log.
 struct Timeline {
     archive: Archive,
+    /// The timelines that it was confirmed over.
+    predecessors: Vec<String>,
     end: Position,
     /// Why its end is unreadable, if it is.
     end_error: Option<String>,
@@ -79,28 +96,35 @@ struct Timeline {
 async fn find_timeline(location: &ArchiveLocation, plan: &Plan) -> Result<Option<Timeline>, Box<dyn Error>> {
     let key = location.key_file.as_ref().map(|path| Key::read(Path::new(path))).transpose()?;
     let cluster = plan.chosen().cluster_state.cluster_id.to_string();
-    let archives = Target::open(&location.url, key)?.archive(&cluster).timelines().await?;
+    let archive = Target::open(&location.url, key)?.archive(&cluster);
+    let archives = within(ARCHIVE_TIMEOUT, archive.timelines()).await??;
 
-    // An operator may have confirmed one timeline over others.
-    let mut overruled = Vec::new();
+    // One unreadable timeline does not hide the others.
+    let reads = archives.into_iter().map(async |it| within(STALL_TIMEOUT, Timeline::read(it, plan)).await?);
     let mut timelines = Vec::new();
-    for archive in archives {
-        overruled.extend(archive.predecessors().await?);
-        timelines.extend(Timeline::read(archive, plan).await?);
+    let mut failure = None;
+    for read in join_all(reads).await {
+        match read {
+            Ok(timeline) => timelines.extend(timeline),
+            Err(error) => failure = Some(error),
+        }
     }
     if timelines.is_empty() {
-        return Err("it has no backup of this cluster".into());
+        return Err(failure.unwrap_or_else(|| "it has no backup of this cluster".into()));
     }
 
+    // An operator may have confirmed one timeline over others.
+    let overruled: Vec<_> = timelines.iter().flat_map(|it| it.predecessors.clone()).collect();
     timelines.retain(|it| it.is_own != Some(false));
     let is_confirmed = |it: &Timeline| overruled.iter().all(|name| name != it.archive.cluster_id());
-    Ok(timelines.into_iter().max_by_key(|it| (is_confirmed(it), it.is_own, it.end)))
+    let best = timelines.into_iter().max_by_key(|it| (is_confirmed(it), it.is_own, it.end));
+    failure.filter(|_| best.is_none()).map_or(Ok(best), Err)
 }
 
 impl Timeline {
     /// Reads the end of `archive`, and compares its entries with the end of the survivor's log. Returns `None` if it is empty.
     async fn read(archive: Archive, plan: &Plan) -> Result<Option<Self>, Box<dyn Error>> {
-        let (Some(end), end_error) = replay::end_of(&archive).await? else { return Ok(None) };
+        let (Some(end), end_error) = read_end(&archive).await? else { return Ok(None) };
         let node = plan.chosen();
         let last = plan.end().map_or(0, |end| end.index);
         // A position has the index of the next entry.
@@ -118,30 +142,43 @@ impl Timeline {
                 break;
             }
         }
-        Ok(Some(Self { archive, end, end_error, is_own, shared_index }))
+        let predecessors = archive.predecessors().await?;
+        Ok(Some(Self { archive, predecessors, end, end_error, is_own, shared_index }))
     }
 
-    fn compare(self, plan: &Plan) -> Result<ArchiveComparison, Box<dyn Error>> {
+    fn compare(self, plan: &Plan) -> ArchiveComparison {
         let Self { archive, end, end_error, shared_index, .. } = self;
-        let has_later_entries = end.index > shared_index + 1;
-        if has_later_entries {
-            let shared_revision = plan.chosen().revision_at(shared_index, &plan.beyond)?;
-            if end.revision > shared_revision {
-                let is_truncated = end_error.is_some();
-                return Ok(ArchiveComparison::Ahead(LaterState {
-                    timeline: archive,
-                    end,
-                    is_truncated,
-                    shared_revision,
-                }));
-            }
+        if end.index <= shared_index + 1 {
+            return end_error.map_or(ArchiveComparison::NotAhead, ArchiveComparison::Unreadable);
         }
-        Ok(match end_error {
-            Some(error) => ArchiveComparison::Unreadable(error),
-            None if has_later_entries => ArchiveComparison::LaterEntries,
-            None => ArchiveComparison::NotAhead,
-        })
+
+        // A failure of this machine's disk says nothing against the archive.
+        let node = plan.chosen();
+        let shared_revision = node.revision_at(shared_index, &plan.beyond).unwrap_or(node.report.revision);
+        if end.revision > shared_revision {
+            let is_truncated = end_error.is_some();
+            return ArchiveComparison::Ahead(LaterState {
+                timeline: archive,
+                end,
+                is_truncated,
+                shared_revision,
+            });
+        }
+        end_error.map_or(ArchiveComparison::LaterEntries, ArchiveComparison::Unrestorable)
     }
+}
+
+/// Like [`replay::end_of`], but disregards a corrupt base backup, because an earlier one may lead to the same end.
+async fn read_end(archive: &Archive) -> Result<(Option<Position>, Option<String>), ArchiveError> {
+    let (end, error) = replay::end_of(archive).await?;
+    if error.is_some()
+        && let Some(base) = archive.bases().await?.pop()
+        && let Some(last) = archive.segments(&base.begin).await?.pop()
+        && let Ok(segment) = archive.read_segment(&last).await
+    {
+        return Ok((Some(segment.header.end), None));
+    }
+    Ok((end, error))
 }
 
 /// What an archive has of a range of entries.
@@ -200,7 +237,7 @@ impl LaterState {
 
         let result = tokio::select! {
             result = Box::pin(self.restore_into(&dir, &on_progress)) => result,
-            () = stalled => ArchiveComparison::Unreadable(format!("it has sent nothing for {STALL_TIMEOUT:?}")),
+            () = stalled => ArchiveComparison::Unrestorable(format!("it has sent nothing for {STALL_TIMEOUT:?}")),
         };
         // The node removes what is left at its next start.
         let _ = remove_dir(&dir);
@@ -216,14 +253,24 @@ impl LaterState {
                 replay::replay_with_fallback(&self.timeline, until, dir, &ENGINE_OPTIONS, progress).await
             };
             match restored.await {
+                // With a corrupt base backup, an earlier one may lead only part of the way.
+                Ok((Replayed { revision, newest, .. }, _, errors)) if revision < self.end.revision => {
+                    if revision <= self.shared_revision {
+                        let reason = errors.first().map_or_default(ToString::to_string);
+                        return ArchiveComparison::Unrestorable(reason);
+                    }
+                    return ArchiveComparison::Ahead(Self { end: newest, is_truncated: true, ..self });
+                }
                 // A failure of this machine's disk says nothing against the archive.
-                Ok(_) | Err(ReplayError::Storage(_)) => return ArchiveComparison::Ahead(self),
+                Ok(_) | Err(ReplayError::Storage(_) | ReplayError::Unpack(ReadError::File { .. })) => {
+                    return ArchiveComparison::Ahead(self);
+                }
                 Err(ReplayError::BadObject { intact_until: Some(end), .. })
                     if end.revision > self.shared_revision && (end < self.end || !self.is_truncated) =>
                 {
                     self = Self { end, is_truncated: true, ..self };
                 }
-                Err(error) => return ArchiveComparison::Unreadable(error.to_string()),
+                Err(error) => return ArchiveComparison::Unrestorable(error.to_string()),
             }
         }
     }

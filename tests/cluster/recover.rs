@@ -261,8 +261,8 @@ async fn recover_reports_the_last_write_and_an_archive_that_is_ahead() {
     report(&stop(&mut cluster, 1), "has no later entries").await.unwrap();
 }
 
-/// Returns a cluster of three that archives to `archive` with a key, once it has a base backup and a write.
-async fn archiving(archive: &Path) -> TestCluster {
+/// Returns a cluster that archives to `archive` with a key, once it has a base backup and a write.
+async fn archiving(archive: &Path, nodes: u64) -> TestCluster {
     let key_file = archive.with_extension("key");
     std::fs::create_dir(archive).unwrap();
     std::fs::write(&key_file, "ab".repeat(32)).unwrap();
@@ -270,8 +270,8 @@ async fn archiving(archive: &Path) -> TestCluster {
         options.archive_url = Some(archive.display().to_string());
         options.archive_key_file = Some(key_file.clone());
     });
-    let cluster = builder.bootstrap(3).await;
-    cluster.put(3, "k", "first").await.ok();
+    let cluster = builder.bootstrap(nodes).await;
+    cluster.put(nodes, "k", "first").await.ok();
     wait_until_archived(&cluster, archive, 2).await;
     cluster
 }
@@ -287,6 +287,14 @@ async fn wait_until_archived(cluster: &TestCluster, archive: &Path, revision: i6
     .await;
 }
 
+fn corrupt_base_backups(archive: &Path) {
+    for timeline in std::fs::read_dir(archive).unwrap() {
+        for base in std::fs::read_dir(timeline.unwrap().path().join("base")).into_iter().flatten() {
+            std::fs::write(base.unwrap().path(), "corrupt").unwrap();
+        }
+    }
+}
+
 /// Runs `recover --yes` on `dir`, and returns its error if it fails.
 async fn refusal(cluster: &TestCluster, dir: &Path, more: &[&str]) -> Option<String> {
     let args = ["recover", "--yes", "--data-dir", dir.to_str().unwrap()];
@@ -298,7 +306,7 @@ async fn refusal(cluster: &TestCluster, dir: &Path, more: &[&str]) -> Option<Str
 async fn recover_refuses_only_while_a_later_revision_can_be_restored_from_the_archive() {
     let dir = tempfile::tempdir().unwrap();
     let archive = dir.path().join("archive");
-    let mut cluster = archiving(&archive).await;
+    let mut cluster = archiving(&archive, 3).await;
     let survivor = stop(&mut cluster, 3);
     write(&cluster, 1).await;
     wait_until_archived(&cluster, &archive, 7).await;
@@ -318,11 +326,7 @@ async fn recover_refuses_only_while_a_later_revision_can_be_restored_from_the_ar
     std::fs::rename(&archive, &intact).unwrap();
     assert_eq!(refusal(&cluster, &copy("unmounted"), &[]).await, None);
     copy_dir(&intact, &archive);
-    for timeline in std::fs::read_dir(&archive).unwrap() {
-        for base in std::fs::read_dir(timeline.unwrap().path().join("base")).into_iter().flatten() {
-            std::fs::write(base.unwrap().path(), "corrupt").unwrap();
-        }
-    }
+    corrupt_base_backups(&archive);
     assert_eq!(refusal(&cluster, &copy("corrupt"), &[]).await, None);
     std::fs::remove_dir_all(&archive).unwrap();
     std::fs::rename(&intact, &archive).unwrap();
@@ -336,10 +340,28 @@ async fn recover_refuses_only_while_a_later_revision_can_be_restored_from_the_ar
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn archive_that_cannot_be_restored_still_proves_that_a_copy_is_old() {
+    let dir = tempfile::tempdir().unwrap();
+    let archive = dir.path().join("archive");
+    let mut cluster = archiving(&archive, 1).await;
+    let copy = dir.path().join("copy");
+    copy_dir(&stop(&mut cluster, 1), &copy);
+    cluster.node(1).start().await;
+    write(&cluster, 1).await;
+    wait_until_archived(&cluster, &archive, 7).await;
+    stop(&mut cluster, 1);
+    corrupt_base_backups(&archive);
+
+    let args = ["recover", "--yes", "--json", "--data-dir", copy.to_str().unwrap()];
+    let report: Value = serde_json::from_slice(&Cli::new(&cluster).output(&args, b"").await.stdout).unwrap();
+    assert_eq!(report["may_lack_writes"], true, "{report}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recover_does_not_count_an_uncommitted_tail_against_the_archive() {
     let dir = tempfile::tempdir().unwrap();
     let archive = dir.path().join("archive");
-    let mut cluster = archiving(&archive).await;
+    let mut cluster = archiving(&archive, 3).await;
     make_node_1_leader(&cluster).await;
     cluster.converge().await;
 

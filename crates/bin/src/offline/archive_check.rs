@@ -4,7 +4,7 @@ use kvorum::recovery::archive_check::{ArchiveComparison, LaterState, compare_arc
 use kvorum::recovery::{Plan, RecoveryError};
 use kvorum::store::data_dir::ArchiveLocation;
 use kvorum_cli::shell_quote;
-use kvorum_config::{ArchiveConfig, etcd_data_dir};
+use kvorum_config::{ArchiveConfig, ETCD_NODE_DIR, etcd_data_dir};
 use kvorum_units::format_time;
 
 use super::progress::with_progress;
@@ -41,6 +41,7 @@ impl ArchiveFinding {
             comparison @ (ArchiveComparison::Ahead(_)
             | ArchiveComparison::LaterEntries
             | ArchiveComparison::NotAhead
+            | ArchiveComparison::Unrestorable(_)
             | ArchiveComparison::Unreadable(_)) => comparison,
         };
         Ok(Some(Self { location, comparison }))
@@ -51,13 +52,13 @@ impl ArchiveFinding {
         match self.comparison {
             ArchiveComparison::Ahead(_) => Some(true),
             ArchiveComparison::LaterEntries | ArchiveComparison::NotAhead => Some(false),
-            ArchiveComparison::Unreadable(_) => None,
+            ArchiveComparison::Unrestorable(_) | ArchiveComparison::Unreadable(_) => None,
         }
     }
 
     /// Returns whether the archive proves that the survivors lack committed entries.
     pub(super) fn has_later_entries(&self) -> bool {
-        matches!(self.comparison, ArchiveComparison::Ahead(_) | ArchiveComparison::LaterEntries)
+        self.comparison.has_later_entries()
     }
 
     /// Returns a line for the report.
@@ -74,6 +75,9 @@ impl ArchiveFinding {
                 "The archive in {url} has no later revision. Its later entries can only concern leases, users, roles and members."
             ),
             ArchiveComparison::NotAhead => format!("The archive in {url} has no later entries."),
+            ArchiveComparison::Unrestorable(error) => {
+                format!("The archive in {url} has later entries, but they cannot be restored: {error}.")
+            }
             ArchiveComparison::Unreadable(error) => format!(
                 "The archive in {url} may have later writes, but cannot be read: {error}. If it only lacks credentials or a mount, provide those and repeat the command first."
             ),
@@ -105,9 +109,11 @@ impl ArchiveFinding {
             "a recovery would lose the writes after revision {shared_revision}, but the archive can be restored to revision {}",
             end.revision
         );
+        let has_etcd_flags = data.root().ends_with(ETCD_NODE_DIR);
         let hint = format!(
-            "move {dir} aside, and run `{}`. To recover without those writes, add --ignore-archive",
-            command.join(" ")
+            "move {dir} aside, and run `{}`{}. To recover without those writes, add --ignore-archive",
+            command.join(" "),
+            if has_etcd_flags { "; then start the member once with --force-new-cluster" } else { "" }
         );
         Some(RecoveryError::new("archive_ahead", message).hint(hint))
     }

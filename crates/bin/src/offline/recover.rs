@@ -84,6 +84,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, RecoveryError> {
     let findings = Findings::gather(&plan, args)?;
     let mut lines = findings.lines(&plan, args.yes);
     let json = findings.json(&plan, args.yes);
+    let is_behind_archive = findings.is_behind_archive();
     let objection = findings.quorum_objection.or(findings.archive_objection);
     if !args.yes {
         lines.extend(closing_lines(plan.interrupted(), objection));
@@ -95,11 +96,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, RecoveryError> {
         return Err(objection);
     }
 
-    let options = Options {
-        fence: args.fence,
-        is_behind_archive: findings.archive.as_ref().is_some_and(ArchiveFinding::has_later_entries),
-        replaces_running: args.force,
-    };
+    let options = Options { fence: args.fence, is_behind_archive, replaces_running: args.force };
     let recovered = block_on(recovery::execute(&plan, options))??;
     let mut report = with_outcome(Report { lines, json }, plan.chosen(), recovered, args.fence);
     if args.force && !args.fence {
@@ -151,6 +148,10 @@ impl Findings {
         Ok(Self { archive, quorum_objection, archive_objection })
     }
 
+    fn is_behind_archive(&self) -> bool {
+        self.archive.as_ref().is_some_and(ArchiveFinding::has_later_entries)
+    }
+
     /// Describes each directory, the choice among them, and its consequences. `confirmed` is `--yes`.
     fn lines(&self, plan: &Plan, confirmed: bool) -> Vec<String> {
         let Plan { survivors, without_cluster, source, beyond, risk, .. } = plan;
@@ -171,7 +172,7 @@ impl Findings {
         if let Some(source) = source {
             lines.push(describe_source(source, root, survivors));
         }
-        lines.extend(loss_warnings(plan.chosen(), *risk, beyond.last()));
+        lines.extend(loss_warnings(plan.chosen(), *risk, beyond.last(), self.is_behind_archive()));
         lines.extend(self.archive.as_ref().map(ArchiveFinding::line));
 
         // Skip this advice if a recovery has begun or --yes was given: the nodes can no longer start as they were.
@@ -185,7 +186,7 @@ impl Findings {
         json!({
             "data_dirs": plan.survivors.iter().map(node_json).collect::<Vec<_>>(),
             "chosen": plan.chosen().data.root().display().to_string(),
-            "may_lack_writes": plan.risk.is_some(),
+            "may_lack_writes": plan.risk.is_some() || self.is_behind_archive(),
             "archive_ahead": self.archive.as_ref().and_then(ArchiveFinding::is_ahead),
             "has_quorum": plan.has_quorum(),
             "quorum_running": self.quorum_objection.is_some(),
@@ -357,7 +358,12 @@ fn describe_node(node: &Survivor) -> Vec<String> {
 
 /// Returns the data loss warnings for choosing this directory. `beyond` is the last entry added from the
 /// merged logs, if any.
-fn loss_warnings(node: &Survivor, risk: Option<Risk>, beyond: Option<&Entry>) -> Vec<String> {
+fn loss_warnings(
+    node: &Survivor,
+    risk: Option<Risk>,
+    beyond: Option<&Entry>,
+    is_behind_archive: bool,
+) -> Vec<String> {
     let mut lines = match risk {
             Some(Risk::MissingQuorum) if node.report.log != Readability::Intact || beyond.is_some() => vec![
                 "Acknowledged writes may be lost: any that are stored only on the missing nodes or in corrupt log entries cannot be recovered.".to_owned(),
@@ -371,6 +377,9 @@ fn loss_warnings(node: &Survivor, risk: Option<Risk>, beyond: Option<&Entry>) ->
             Some(Risk::Diverged(node)) => vec![format!(
                 "Node {node} has committed entries that conflict with this log. Those writes are lost; to keep them instead, pass only its directory."
             )],
+            None if is_behind_archive => vec![
+                "Acknowledged writes are missing: the archive proves that this is an older copy.".to_owned(),
+            ],
             None => vec![
                 "No acknowledged write is lost, provided that each directory is the one its node last ran with and not an older copy: the missing nodes could not commit a write alone.".to_owned(),
             ],
