@@ -22,12 +22,14 @@ use crate::backups::etcd_import::ENGINE_OPTIONS;
 use crate::store::data_dir::{ArchiveLocation, create_dir, remove_dir, test_restore_dir};
 use crate::store::log::codec::read_entry;
 use crate::store::replay::{self, ReplayError, Replayed, Until};
-use crate::{Entry, LogId};
+use crate::{Entry, LogId, tasks};
 
 /// How long to wait for the archive's first response, because it may have been lost with the cluster.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an archive that has responded may take for one timeline, or leave a test restore without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+type AnyError = Box<dyn Error + Send + Sync>;
 
 /// How an archive relates to the survivors.
 #[derive(Debug)]
@@ -92,12 +94,21 @@ struct Timeline {
     shared_index: u64,
 }
 
-/// Returns the timeline that continues the survivor's history, or `None` if each one contradicts it.
-async fn find_timeline(location: &ArchiveLocation, plan: &Plan) -> Result<Option<Timeline>, Box<dyn Error>> {
+/// Opens the target at `location` without creating it. Blocks for as long as its file system hangs.
+fn open(location: &ArchiveLocation) -> Result<Target, AnyError> {
+    if !Target::is_target(&location.url) {
+        return Err("there is no such directory".into());
+    }
     let key = location.key_file.as_ref().map(|path| Key::read(Path::new(path))).transpose()?;
+    Ok(Target::open(&location.url, key)?)
+}
+
+/// Returns the timeline that continues the survivor's history, or `None` if each one contradicts it.
+async fn find_timeline(location: &ArchiveLocation, plan: &Plan) -> Result<Option<Timeline>, AnyError> {
     let cluster = plan.chosen().cluster_state.cluster_id.to_string();
-    let archive = Target::open(&location.url, key)?.archive(&cluster);
-    let archives = within(ARCHIVE_TIMEOUT, archive.timelines()).await??;
+    let location = location.clone();
+    let target = within(ARCHIVE_TIMEOUT, tasks::spawn_blocking(move || open(&location))).await???;
+    let archives = within(ARCHIVE_TIMEOUT, target.archive(&cluster).timelines()).await??;
 
     // One unreadable timeline does not hide the others.
     let reads = archives.into_iter().map(async |it| within(STALL_TIMEOUT, Timeline::read(it, plan)).await?);
@@ -123,7 +134,7 @@ async fn find_timeline(location: &ArchiveLocation, plan: &Plan) -> Result<Option
 
 impl Timeline {
     /// Reads the end of `archive`, and compares its entries with the end of the survivor's log. Returns `None` if it is empty.
-    async fn read(archive: Archive, plan: &Plan) -> Result<Option<Self>, Box<dyn Error>> {
+    async fn read(archive: Archive, plan: &Plan) -> Result<Option<Self>, AnyError> {
         let (Some(end), end_error) = read_end(&archive).await? else { return Ok(None) };
         let node = plan.chosen();
         let last = plan.end().map_or(0, |end| end.index);
@@ -191,7 +202,7 @@ struct Entries {
 }
 
 /// Reads the entries from `first` to `last` in `archive`. Corrupt segments are left out.
-async fn read_entries(archive: &Archive, first: u64, last: u64) -> Result<Entries, Box<dyn Error>> {
+async fn read_entries(archive: &Archive, first: u64, last: u64) -> Result<Entries, AnyError> {
     let mut found = Entries::default();
     let bases = archive.bases().await?;
     let Some(base) = bases.iter().rfind(|base| base.begin.index <= first).or(bases.first()) else {

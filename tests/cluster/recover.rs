@@ -325,6 +325,7 @@ async fn recover_refuses_only_while_a_later_revision_can_be_restored_from_the_ar
     let intact = dir.path().join("intact");
     std::fs::rename(&archive, &intact).unwrap();
     assert_eq!(refusal(&cluster, &copy("unmounted"), &[]).await, None);
+    assert!(!archive.exists());
     copy_dir(&intact, &archive);
     corrupt_base_backups(&archive);
     assert_eq!(refusal(&cluster, &copy("corrupt"), &[]).await, None);

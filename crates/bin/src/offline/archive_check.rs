@@ -79,7 +79,7 @@ impl ArchiveFinding {
                 format!("The archive in {url} has later entries, but they cannot be restored: {error}.")
             }
             ArchiveComparison::Unreadable(error) => format!(
-                "The archive in {url} may have later writes, but cannot be read: {error}. If it only lacks credentials or a mount, provide those and repeat the command first."
+                "The archive in {url} may have later writes, but cannot be read: {error}. If it only lacks credentials or a mount, provide those, and check with `kvorum restore --dry-run` before you start this node."
             ),
         }
     }
