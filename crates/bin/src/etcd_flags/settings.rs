@@ -396,7 +396,7 @@ fn duplicate_restore_error(dir: &Path, first: Option<&str>) -> FlagError {
     let first =
         first.map_or_else(String::new, |first| format!(" and {first} is running with the restored data"));
     FlagError::failure(format!(
-        "{} was restored from a backup, and a restored node bootstraps a new single-member cluster. Move the directory away and start this member without one: it receives all data once `etcdctl member add` has added it{first}. To bootstrap from this member instead, list only this member in --initial-cluster",
+        "{} was restored from a backup, and a restored node bootstraps a new single-member cluster. To bootstrap from this member, start it once with --force-new-cluster, or list only it in --initial-cluster. Otherwise move the directory away and start this member without one: it receives all data once `etcdctl member add` has added it{first}",
         dir.display()
     ))
 }

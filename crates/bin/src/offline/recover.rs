@@ -113,6 +113,9 @@ fn finish_interrupted(sealed: &Sealed, args: &RecoverArgs) -> Result<Report, Rec
     let data = &sealed.data;
     let dir = data.root().display().to_string();
     let mut lines = vec![format!("{dir} has already been recovered or restored.")];
+    if args.yes && args.force {
+        lines.push("If it was recovered, its node no longer waits for the old cluster.".to_owned());
+    }
     lines.extend(next_steps(data.root(), data.node_id(), sealed.last_id(), false, false));
     Ok(Report { lines, json: json!({ "data_dirs": [], "chosen": dir, "recovered": true }) })
 }
