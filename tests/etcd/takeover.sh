@@ -286,18 +286,19 @@ unusable_member() {
 
 # A restored key that Kvorum cannot store stops the start, unless it has been deleted or the operator gives it up.
 incomplete_restore() {
-    local key files
+    local key keys files
     new_etcd 1
     key=$(printf '%065537d' 0)
     ctl 0 put "$key" value
     ctl 0 snapshot save "$WORK/with-key.db"
     ctl 0 del "$key"
-    write 0 without-key
+    keys=$(ctl 0 get '' --from-key)
     ctl 0 snapshot save "$WORK/saved.db"
     stop TERM 0
     restore 0
     start "$KVORUM" 0
-    expect_data 0
+    await 'Kvorum serves' serves "$BASE" 1
+    [[ $(ctl 0 get '' --from-key) == "$keys" ]] || fail 'the keys differ'
     stop TERM 0
 
     mv "$WORK/with-key.db" "$WORK/saved.db"
