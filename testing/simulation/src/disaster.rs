@@ -227,7 +227,12 @@ impl Disaster {
                 Self::Recover => recover(&dirs).await,
                 Self::Restore => {
                     let spec = SourceSpec { from: backup.display().to_string(), ..SourceSpec::default() };
-                    let destination = Destination { data_dir: Some(data_dir), node_id, is_dry_run: false, allows_incomplete: false };
+                    let destination = Destination {
+                        data_dir: Some(data_dir),
+                        node_id,
+                        is_dry_run: false,
+                        allows_incomplete: false,
+                    };
                     recovery::restore(&spec, &destination, &|_, _| {}).map(|_| node_id)
                 }
             }
