@@ -53,15 +53,6 @@ export function t(key, values = {}) {
 export const explain = ({ code, message }) =>
   (texts.has(`error.${code}`) && t(`error.${code}`)) || message.replace(/^./, (letter) => letter.toUpperCase());
 
-// Returns the values for the text `config.mismatch`, and the commands that fix the mismatch.
-export function describeMismatch({ setting, values }) {
-  const parts = values.map(({ value, nodes }) =>
-    t('config.value', { value: value === 'unset' ? t('config.unset') : value, n: nodes.length, ids: nodes.join(', ') }),
-  );
-  const commands = 'sudo editor /etc/kvorum/kvorum.toml\nsudo systemctl restart kvorum';
-  return [{ id: setting, setting, values: parts.join('; ') }, commands];
-}
-
 addTexts('screen.', {
   cluster: ['Cluster', '集群'],
   keys: ['Keys', '键'],
@@ -146,17 +137,6 @@ addTexts('author.', {
   operator: ['an operator', '运维人员'],
   lease_expiry: ['lease expiry', '租约过期'],
   unknown: ['an unknown author', '未知'],
-});
-addTexts('config.', {
-  mismatch: ['{setting} differs between nodes: {values}. Set the same value on all nodes, and restart the changed nodes one at a time.', '各节点的 {setting} 不一致：{values}。请在所有节点上设置相同的值，并逐个重启修改过的节点。'],
-  value: ['{value} on {n|node|nodes} {ids}', '节点 {ids} 为 {value}'],
-  unset: ['unset', '未设置'],
-});
-addTexts('archive.', {
-  stopped: ['Continuous backup has stopped: {reason}', '持续备份已停止：{reason}'],
-  error: ['Backup error on node {id}: {reason}', '节点 {id} 备份出错：{reason}'],
-  late: ['The archive is {span} behind. Newer writes cannot be restored if the cluster is lost.', '归档延迟 {span}。若集群数据丢失，此后的写入将无法恢复。'],
-  unverified: ['The last test restore failed or is over two days old. Take manual backups until one succeeds.', '上次恢复测试失败或已超过两天。测试成功之前，请手动备份。'],
 });
 addTexts('error.', {
   unreachable: ['No node is responding', '没有节点响应'],

@@ -37,6 +37,8 @@ DOCUMENTED_ELSEWHERE = {
     "etcd": "See [Running with etcd's flags](etcd-compatibility.md#running-with-etcds-flags).",
     "bench": "See `kvorum bench --help` and the [benchmark guide](../../benches/README.md).",
 }
+# These stay stable, because the alerts of 0.1.0 query them.
+FORMERLY_QUERIED_METRICS = {"kvorum_backup_stopped", "kvorum_backup_last_test_restore_failed"}
 # A node omits a labelled metric until it has a sample. `trigger_events` gives each of these one.
 LAZY_METRICS = {
     "kvorum_etcd_requests_total",
@@ -272,6 +274,7 @@ def stable_metrics():
     queries = [match[2] for match in re.finditer(r"^( +)expr:(.*(?:\n\1 .*)*)", alerts, re.M)]
     queries += re.findall(r'"(?:expr|query)": "(.*)"', dashboard)
     names = set(re.findall(r"\b[a-z]+(?:_[a-z0-9]+)+", " ".join(queries)))
+    names |= FORMERLY_QUERIED_METRICS
     return names | {re.sub(r"_(bucket|count|sum)$", "", name) for name in names}
 
 

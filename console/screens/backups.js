@@ -1,21 +1,22 @@
 // Backups screen: restorable time windows, restore commands for a chosen point in time, and the last test restore.
-// Reports the problems of a running archive as `kvorum backup status` does.
+// The verdict and its reasons are the node's.
 
+import { issueItem, issuesOf } from '../advice.js';
 import { get, nameOf, poll } from '../api.js';
 import {
-  TARGET, badge, code, count, duration, field, h, header, icon, input, panel, s, shellQuote, time, undoCommand, update,
+  badge, code, count, duration, field, h, header, input, panel, s, shellQuote, time, undoCommand, update,
 } from '../dom.js';
-import { addTexts, describeMismatch, explain, t } from '../i18n.js';
+import { addTexts, explain, t } from '../i18n.js';
 
 const POLL_INTERVAL = 10_000;
 const SECOND = 1_000;
 const MINUTE = 60_000;
-const DAY = 86_400_000;
 
 addTexts('backups.', {
   ok: ['The last {span} can be restored', '可恢复过去 {span} 的数据'],
   bad: ['The backup needs attention', '备份需要处理'],
   soon: ['Nothing can be restored yet', '尚无可恢复的数据'],
+  unknown: ['The state of the backup is unknown', '备份状态未知'],
   none: ['No archive is configured', '尚未配置归档'],
   option: ['To enable point-in-time recovery, start all nodes with the same bucket or shared directory:', '以同一存储桶或共享目录启动所有节点，即可启用时间点恢复（PITR）：'],
   elsewhere: ['This node has no archive_url. Open another node to see what can be restored.', '此节点未设置 archive_url。请打开其他节点查看可恢复的数据。'],
@@ -36,38 +37,7 @@ const nearestRestorable = (windows, ms) =>
     .map(({ from, to }) => Math.min(Math.max(ms, from.time_ms), to.time_ms))
     .reduce((best, one) => (Math.abs(one - ms) < Math.abs(best - ms) ? one : best));
 
-// Returns `[summary, server message, command]` for each problem.
-function findIssues(status, now) {
-  const { lag_ms: lag, last_error: lastError, blocking_error: blockingError, last_test_restore: test } = status;
-  const { stopped, mismatches, windows } = status;
-  const save = `kvorum backup create /backup ${TARGET}`;
-  const issues = [];
-
-  if (stopped) issues.push([t('archive.stopped', { reason: stopped }), null, save]);
-  for (const mismatch of mismatches.filter(({ setting }) => setting.startsWith('archive_'))) {
-    const [values, command] = describeMismatch(mismatch);
-    issues.push([t('config.mismatch', values), null, command]);
-  }
-  if (blockingError && blockingError !== lastError) issues.push([null, blockingError, save]);
-
-  // While nothing can be restored, the screen shows the last error in place of the timeline.
-  const late = lag > 5 * MINUTE && t('archive.late', { span: duration(lag / SECOND) });
-  if (late || (lastError && windows.length > 0)) {
-    issues.push([late, lastError, lastError ? save : `kvorum status ${TARGET}`]);
-  }
-
-  const isVerified = !test || (!test.error && now - test.finished_ms < 2 * DAY);
-  if (!isVerified) issues.push([t('archive.unverified'), test.error, save]);
-  return issues;
-}
-
-const issueList = (issues) =>
-  h(
-    'ul.issues',
-    issues.map(([summary, detail, command]) =>
-      h('li.warn', icon('warn'), h('div', summary && h('p', summary), detail && h('p', detail), code(command))),
-    ),
-  );
+const issueList = ({ health, advice }) => h('ul.issues', issuesOf(health, advice).map(issueItem));
 
 // Formats a timestamp for a `datetime-local` input.
 const localTime = (ms) => new Date(ms - new Date(ms).getTimezoneOffset() * MINUTE).toISOString().slice(0, -1);
@@ -91,10 +61,9 @@ function commands({ target, cluster_id: cluster, historyStart }, ms, prefix) {
   ];
 }
 
-function headlineOf(issues, windows, now) {
-  if (issues.length) return t('backups.bad');
-  const span = windows.length > 0 && (now - windows[0].from.time_ms) / SECOND;
-  return span ? t('backups.ok', { span: duration(span) }) : t('backups.soon');
+function headlineOf({ health, windows }, now) {
+  if (health === 'healthy') return t('backups.ok', { span: duration((now - windows[0].from.time_ms) / SECOND) });
+  return t({ failing: 'backups.bad', pending: 'backups.soon' }[health] ?? 'backups.unknown');
 }
 
 // Describes the last test restore. A failed one is listed as a problem instead.
@@ -179,10 +148,10 @@ export function show(route, { root, title, signal }) {
 
   function showUnconfigured(data) {
     // The other nodes may have an archive.
-    const issues = findIssues(data, Date.now());
-    if (issues.length) {
-      title(t('backups.bad'));
-      update(top, header(t('backups.bad'), t('backups.elsewhere')), issueList(issues));
+    if (data.health !== 'disabled') {
+      const headline = headlineOf(data, Date.now());
+      title(headline);
+      update(top, header(headline, t('backups.elsewhere')), issueList(data));
       update(body);
     } else {
       update(top, header(t('backups.none'), t('backups.option')));
@@ -199,11 +168,10 @@ export function show(route, { root, title, signal }) {
     status.written = windows.at(-1)?.to.time_ms;
     if (status.written < last) windows.at(-1).to.time_ms = last;
 
-    const issues = findIssues(data, now);
-    const headline = headlineOf(issues, windows, now);
-    const lead = [t('backups.lead', { target, span: duration(lag / SECOND) }), describeTest(data.last_test_restore)];
+    const headline = headlineOf(data, now);
+    const lead = [last && t('backups.lead', { target, span: duration(lag / SECOND) }), describeTest(data.last_test_restore)];
     title(headline);
-    update(top, header(headline, lead), issueList(issues));
+    update(top, header(headline, lead), issueList(data));
     update(body, windows.length > 0 ? line : data.last_error);
     if (windows.length) pick(selected ?? windows.at(-1).to.time_ms);
   }

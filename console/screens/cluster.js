@@ -1,12 +1,12 @@
 // Cluster screen: health, nodes and charts. Each problem comes with the command from docs/how-to/disaster-recovery.md.
 
-import { get, liveOrigins, nameOf, poll, quorumOf, session } from '../api.js';
+import { issueItem, issuesOf } from '../advice.js';
+import { get, poll, quorumOf, session } from '../api.js';
 import { lineChart } from '../chart.js';
 import {
-  TARGET, badge, button, code, count, duration, h, header, icon, latency, panel, s, shellQuote, size, table, time,
-  update,
+  TARGET, badge, button, code, count, duration, h, header, latency, panel, s, size, table, time, update,
 } from '../dom.js';
-import { addTexts, describeMismatch, explain, t } from '../i18n.js';
+import { addTexts, explain, t } from '../i18n.js';
 
 const POLL_INTERVAL = 3_000;
 // The minimum time range of the charts.
@@ -71,135 +71,6 @@ addTexts('state.', {
   down: ['down', '已停机'],
   unknown: ['unknown', '未知'],
 });
-const REPORTED = ['Node {id} reports: {reason}', '节点 {id} 报告：{reason}'];
-// The keys include the codes of the server's advice.
-const ISSUES = {
-  more: ['If that does not help', '如果仍未解决'],
-  other: ['Problem: {message}', '问题：{message}'],
-  no_leader: ['The voters are running, but have no leader.', '投票节点正在运行，但没有领导者。'],
-  too_few_can_vote: ['Too few of the running voters can vote.', '运行中的投票节点里，可投票的不足。'],
-  disk_stalled: ['The disk of node {id} has stalled.', '节点 {id} 的磁盘已无响应。'],
-  peer_port_blocked: ['Node {id} is running, but its peer port is unreachable.', '节点 {id} 正在运行，但其对等端口无法访问。'],
-  no_quorum: ['Start the other nodes with their existing data directories. No data will be lost.', '请用原数据目录启动其余节点，数据不会丢失。'],
-  not_ready: REPORTED,
-  corruption: REPORTED,
-  cannot_vote: ['Node {id} cannot vote yet: {reason}', '节点 {id} 暂时不能投票：{reason}'],
-  awaiting_promotion: ['Node {id} was added as a voter, but does not vote yet. Stop no other member.', '节点 {id} 已作为投票节点添加，但尚未获得投票权。请勿停止其他成员。'],
-  unreachable: ['Node {name} at {addr} is not responding. Start it.', '位于 {addr} 的节点 {name} 无响应，请启动它。'],
-  lagging: ['Node {id} is {lag} entries behind. If this persists, check its disk and network.', '节点 {id} 落后 {lag} 个条目。若持续，请检查磁盘和网络。'],
-  preferred_leader: ['Leader priority: {message}', '首选节点未担任领导者：{message}'],
-  alarm_nospace: ['Node {id} is out of space. Remove other files from its disk, or delete keys and then compact to the revision that the delete prints.', '节点 {id} 空间不足。请清理其磁盘上的其他文件，或删除键后压缩到该命令输出的修订号。'],
-  alarm_corrupt: ['The CORRUPT alarm on node {id} blocks all reads and writes. Disarm it once the data is repaired.', '节点 {id} 的 CORRUPT 告警已阻止所有读写。数据修复后请解除告警。'],
-  low_disk: ['Low disk space: {message}', '节点 {id} 磁盘空间不足：{message}'],
-  upgrade_not_finalized: ['An upgrade is not finalized, so the nodes can still be rolled back. Finalizing it enables the new features and prevents a rollback.', '升级尚未最终确认，节点仍可回滚。确认后将启用新功能，且无法再回滚。'],
-  insecure: ['Security warning on {n|node|nodes} {ids}: {reason}', '节点 {ids} 存在安全警告：{reason}'],
-  certificate_expiry: ['The certificate of node {id} expires in {days} {days|day|days}. Replace it; no restart is needed.', '节点 {id} 的证书将在 {days} 天后过期。请替换，无需重启。'],
-};
-addTexts('issue.', ISSUES);
-
-const STATUS = `kvorum status ${TARGET}`;
-const BACKUP_STATUS = `kvorum backup status ${TARGET}`;
-const LEVELS = { critical: 'down', error: 'bad', warning: 'warn' };
-
-// Quotes text from a node as one shell word.
-const quote = (text) => shellQuote(nameOf(text));
-
-// Returns a metric's value from the text of `/metrics`, or null if it is absent.
-function parseMetric(text, name) {
-  const [, value] = new RegExp(`^${name} (\\S+)$`, 'm').exec(text) ?? [];
-  return value === undefined ? null : Number(value);
-}
-
-// Returns the options that direct a command to a node that still responds.
-function survivorOptions(members) {
-  const survivor = members.find(({ status }) => status);
-  return `${session.cluster.name ? `${TARGET} ` : ''}--endpoints ${quote(survivor.client_addr)}`;
-}
-
-function reportAdvice(report, { leader_id: leader, members, advice }) {
-  const survivor = () => survivorOptions(members);
-  for (const { code: kind, severity, node_id: id, message, steps } of advice) {
-    // Without a leader, the advice on the quorum covers these.
-    if (leader === null && ['unreachable', 'not_ready'].includes(kind)) continue;
-
-    const member = members.find((one) => one.id === id);
-    const status = member?.status ?? {};
-    const values = {
-      id,
-      message,
-      name: member?.name ? `${id} (${member.name})` : id,
-      addr: member?.client_addr,
-      reason: status[kind] ?? status.not_ready_reason,
-      lag: count(member?.lag ?? 0),
-      days: Math.max(0, status.cert_expires_in_days),
-    };
-
-    const commands = steps.map((step) => step.replaceAll('{cluster}', TARGET).replaceAll('{node}', survivor));
-    const key = Object.hasOwn(ISSUES, kind) ? kind : 'other';
-    report(LEVELS[severity] ?? 'warn', key, values, ...(commands.length ? commands : [STATUS]));
-  }
-}
-
-// Reports each security warning once, with all the nodes that have it.
-function reportSecurityWarnings(report, members) {
-  const warnings = members.flatMap(({ id, status }) =>
-    (status?.security_warnings ?? []).map((one) => ({ id, ...one })),
-  );
-  for (const [identity, { message, command }] of new Map(warnings.map((one) => [one.message + one.command, one]))) {
-    const ids = warnings.filter((one) => one.message + one.command === identity).map(({ id }) => id);
-    report(
-      'warn',
-      'insecure',
-      { id: identity, ids: ids.join(', '), n: ids.length, reason: message },
-      command.replace(/^kvorum auth enable/, `$& ${TARGET}`),
-    );
-  }
-}
-
-// Reports an archive that is over five minutes behind, and a test restore that failed or is over two days old.
-function reportBackupMetrics(report, texts, now) {
-  const backupMetric = (name) =>
-    texts.map((text) => parseMetric(text, `kvorum_backup_${name}`)).filter((value) => value !== null);
-
-  const late = Math.min(...backupMetric('lag_seconds'));
-  if (late > 300 && late < Infinity) report('warn', 'archive.late', { span: duration(late) }, BACKUP_STATUS);
-
-  const checked = Math.max(...backupMetric('last_test_restore_timestamp_seconds'));
-  const isOld = checked > 0 && now / 1_000 - checked > 172_800;
-  const hasFailed = Math.max(...backupMetric('last_test_restore_failed')) > 0;
-  if (isOld || hasFailed) report('warn', 'archive.unverified', {}, BACKUP_STATUS);
-}
-
-// Lists the server's advice and the other problems in `/v1/members` and `/metrics`, most severe first. Each has
-// `steps`: commands, of which the first usually suffices.
-function findIssues(cluster, texts, now) {
-  const issues = [];
-  const report = (level, key, values, ...steps) => issues.push({ level, key, values, steps });
-
-  reportAdvice(report, cluster);
-  reportSecurityWarnings(report, cluster.members);
-  if (cluster.backup_stopped) report('bad', 'archive.stopped', { reason: cluster.backup_stopped }, BACKUP_STATUS);
-  for (const mismatch of cluster.mismatches) report('warn', 'config.mismatch', ...describeMismatch(mismatch));
-  for (const { node_id: id, message: reason } of cluster.backup_errors) {
-    report('warn', 'archive.error', { id, reason }, BACKUP_STATUS);
-  }
-  reportBackupMetrics(report, texts, now);
-
-  return ['down', 'bad', 'warn'].flatMap((level) => issues.filter((one) => one.level === level));
-}
-
-const issueItem = ({ level, key, values, steps: [first, ...others] }) =>
-  h(
-    'li',
-    { key: level + key + values.id, class: level },
-    icon(level === 'warn' ? 'warn' : 'bad'),
-    h(
-      'div',
-      h('p', t(key.includes('.') ? key : `issue.${key}`, values)),
-      code(first),
-      others.length > 0 && h('details', h('summary', t('issue.more')), others.map(code)),
-    ),
-  );
 
 const ICONS = { leads: 'lead', follows: 'ok', learns: 'quiet', unready: 'warn', down: 'bad', unknown: 'quiet' };
 
@@ -338,12 +209,6 @@ async function fetchMembers(signal) {
   return first.data?.leader_id === null && (await get('/ready', { signal })).ok ? fetchOne() : first;
 }
 
-async function fetchMetrics(signal) {
-  const options = { signal, as: 'text', headers: { Accept: 'text/plain' }, timeout: 4_000 };
-  const fetchOne = async (at) => (await get('/metrics', { ...options, at })).data;
-  return (await Promise.all(liveOrigins().map(fetchOne))).filter(Boolean);
-}
-
 export function show(route, { root, title, signal }) {
   const linked = [];
   const charts = Object.entries(CHARTS).map(([name, format]) =>
@@ -414,9 +279,8 @@ export function show(route, { root, title, signal }) {
   }
 
   poll(POLL_INTERVAL, signal, async () => {
-    const [{ ok, data, error }, texts, history] = await Promise.all([
+    const [{ ok, data, error }, history] = await Promise.all([
       fetchMembers(signal),
-      fetchMetrics(signal),
       get('/v1/metrics/history', { signal, quiet: true, timeout: 6_000 }),
     ]);
     if (signal.aborted) return;
@@ -440,7 +304,7 @@ export function show(route, { root, title, signal }) {
     members = data.members;
     updatedAt = Date.now();
     if (history.ok) drawHour(history.data);
-    const issues = findIssues(data, texts, updatedAt);
+    const issues = issuesOf(data.backup_health, data.advice, data);
     draw(t(`head.${issues[0]?.level ?? 'ok'}`, { n: issues.length }), subtitle(data.leader_id), issues, false);
   });
 }

@@ -308,53 +308,14 @@ groups:
             the changed nodes one at a time. `kvorum status` explains the risk.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumconfigmismatch
 
-      - alert: KvorumBackupStopped
-        expr: max by (job) (kvorum_backup_stopped) > 0
-        for: 2m
-        labels:
-          severity: warning
-        annotations:
-          summary: Continuous backup of {{ $labels.job }} has stopped.
-          description: >-
-            The leader has no archive_url or cannot write to the archive, so new writes are not backed
-            up. `kvorum backup status` shows the node and the cause.
-          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupstopped
-
-      - alert: KvorumBackupLate
-        expr: min by (job) (kvorum_backup_lag_seconds) > 300
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: Continuous backup of {{ $labels.job }} is lagging.
-          description: >-
-            Writes from the last {{ $value | humanizeDuration }} are not archived yet, and would be lost
-            with the cluster. `kvorum backup status` shows the cause and the fix.
-          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackuplate
-
       - alert: KvorumBackupNeedsAttention
         expr: max by (job) (kvorum_backup_needs_attention) > 0
-        for: 5m
+        for: 2m
         labels:
           severity: warning
         annotations:
           summary: The archive of {{ $labels.job }} needs attention.
           description: >-
-            The archive's storage is misbehaving, or another cluster with the same ID is writing to it.
-            This won't clear by itself. `kvorum backup status` shows the fix.
+            Archiving has stopped or lags, or the archive is damaged or unverified, so a restore may
+            lack writes. `kvorum backup status` shows the cause and the fix.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupneedsattention
-
-      - alert: KvorumBackupUnverified
-        expr: |
-          (max by (job) (kvorum_backup_last_test_restore_failed) > 0)
-            or (time() - max by (job) (kvorum_backup_last_test_restore_timestamp_seconds) > 2 * 86400)
-        for: 1h
-        labels:
-          severity: warning
-        annotations:
-          summary: The archive of {{ $labels.job }} is unverified.
-          description: >-
-            The last test restore failed, or none has run for two days, so the archive may not be
-            restorable. `kvorum backup status` shows which. Take backups with `kvorum backup create`
-            until this is fixed.
-          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupunverified

@@ -6,11 +6,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvorum_archive::{Archive, ArchiveError, Catalog, Target, TestRestoreRecord};
+use kvorum_archive::{Archive, ArchiveError, Catalog, Target};
 use kvorum_config::ArchiveConfig;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::archiver::progress::Progress;
 use crate::tasks::{self, Handle};
 
 /// Minimum interval between refreshes.
@@ -57,9 +58,9 @@ impl ArchiveLocation {
 pub(super) struct Listing {
     /// `None` until the first successful refresh.
     pub(super) catalog: Option<Catalog>,
-    /// The last completed test restore.
-    pub(super) last_test_restore: Option<TestRestoreRecord>,
-    /// Why part of the latest refresh failed. That part keeps its previous value.
+    /// Whether the inspection that came with it found damage.
+    pub(super) is_damaged: bool,
+    /// Why the latest refresh failed.
     pub(super) failure: Option<String>,
 }
 
@@ -67,6 +68,8 @@ pub(super) struct Listing {
 #[derive(Debug, Default)]
 pub(crate) struct CatalogCache {
     latest: watch::Sender<CacheState>,
+    /// Receives the inspection that is part of each refresh.
+    progress: Arc<Progress>,
 }
 
 #[derive(Debug, Default)]
@@ -79,6 +82,18 @@ struct CacheState {
 }
 
 impl CatalogCache {
+    pub(super) fn new(progress: Arc<Progress>) -> Self {
+        Self { progress, ..Self::default() }
+    }
+
+    /// Makes a refresh due if the listing contradicts an inspection that began after it ended, `inspected` ago.
+    pub(super) fn expire_if_contradicted(&self, is_damaged: bool, inspected: Duration) {
+        self.latest.send_modify(|latest| {
+            let is_contradicted = latest.listing.is_damaged != is_damaged;
+            latest.ended.take_if(|(ended, _)| is_contradicted && ended.elapsed() > inspected);
+        });
+    }
+
     /// Returns the cached listing without refreshing it.
     pub(super) fn latest(&self) -> Listing {
         self.latest.borrow().listing.clone()
@@ -111,11 +126,11 @@ impl CatalogCache {
             // Detach it so that it completes even if the caller leaves; otherwise the next caller would start
             // over.
             runtime.spawn(async move {
-                let refresh = tokio::time::timeout(REFRESH_TIMEOUT, Refresh::fetch(&source)).await;
+                let refresh = tokio::time::timeout(REFRESH_TIMEOUT, cache.fetch(&source)).await;
                 let timed_out = || {
                     format!("listing {} timed out after {REFRESH_TIMEOUT:?}", source.config.redacted_target())
                 };
-                cache.record(refresh.unwrap_or_else(|_| Refresh::failed(timed_out())));
+                cache.record(refresh.unwrap_or_else(|_| Err(timed_out())));
             });
         }
 
@@ -132,62 +147,38 @@ impl CatalogCache {
     }
 
     /// Records the result of a refresh.
-    fn record(&self, Refresh { catalog, last_test_restore }: Refresh) {
+    fn record(&self, refresh: Refresh) {
         self.latest.send_modify(|latest| {
             let now = Instant::now();
             let took = latest.started.take().map_or(Duration::ZERO, |started| now.duration_since(started));
             // A failed refresh spent most of its time waiting, so its duration predicts nothing.
-            let interval = if catalog.is_ok() {
+            let interval = if refresh.is_ok() {
                 MIN_REFRESH_INTERVAL.max(took * REFRESH_INTERVAL_FACTOR)
             } else {
                 MIN_REFRESH_INTERVAL
             };
             latest.ended = Some((now, interval));
 
-            // A part that failed keeps its previous value.
-            let listing = &mut latest.listing;
-            listing.failure = None;
-            match last_test_restore {
-                Ok(last_test_restore) => listing.last_test_restore = last_test_restore,
-                Err(failure) => listing.failure = Some(failure),
-            }
-            match catalog {
-                Ok(catalog) => listing.catalog = Some(catalog),
-                Err(failure) => listing.failure = Some(failure),
+            match refresh {
+                Ok((catalog, is_damaged)) => {
+                    latest.listing = Listing { catalog: Some(catalog), is_damaged, failure: None };
+                }
+                Err(failure) => latest.listing.failure = Some(failure),
             }
         });
     }
 
-    /// Records a test restore completed on this node.
-    #[cfg(not(feature = "simulation"))]
-    pub(super) fn record_test_restore(&self, check: TestRestoreRecord) {
-        self.latest.send_modify(|latest| latest.listing.last_test_restore = Some(check));
-    }
-}
-
-/// The result of a refresh. The parts fail separately: a corrupt segment can break the catalog while the test
-/// restore result, which may report that corruption, is still readable.
-struct Refresh {
-    catalog: Result<Catalog, String>,
-    last_test_restore: Result<Option<TestRestoreRecord>, String>,
-}
-
-impl Refresh {
-    async fn fetch(source: &ArchiveLocation) -> Self {
+    async fn fetch(&self, source: &ArchiveLocation) -> Refresh {
         let text = |error: ArchiveError| error.to_string();
-        match source.open().await {
-            Ok(archive) => Self {
-                catalog: archive.catalog().await.map_err(text),
-                last_test_restore: archive.last_test_restore().await.map_err(text),
-            },
-            Err(error) => Self::failed(text(error)),
-        }
-    }
-
-    fn failed(reason: String) -> Self {
-        Self { catalog: Err(reason.clone()), last_test_restore: Err(reason) }
+        let archive = source.open().await.map_err(text)?;
+        // The inspection comes first, because the catalog heeds what it finds.
+        let inspection = self.progress.inspect(&archive).await.map_err(text)?;
+        Ok((archive.catalog().await.map_err(text)?, inspection.damage.is_some()))
     }
 }
+
+/// The catalog and whether the archive is damaged, or why it cannot be listed.
+type Refresh = Result<(Catalog, bool), String>;
 
 #[cfg(test)]
 mod tests {
@@ -225,13 +216,13 @@ mod tests {
     async fn failed_refresh_keeps_listing_and_is_rate_limited() {
         let cache = Arc::new(CatalogCache::default());
         let catalog = Catalog { windows: Vec::new(), bases: 3, segments: 7, bytes: 70 };
-        cache.record(Refresh { catalog: Ok(catalog.clone()), last_test_restore: Ok(None) });
-        cache.record(Refresh::failed("the bucket is gone".to_owned()));
+        cache.record(Ok((catalog.clone(), false)));
+        cache.record(Err("the bucket is gone".to_owned()));
         // A slow failure must not lengthen the interval.
         cache
             .latest
             .send_modify(|latest| latest.started = Instant::now().checked_sub(3 * MIN_REFRESH_INTERVAL));
-        cache.record(Refresh::failed("the bucket is gone".to_owned()));
+        cache.record(Err("the bucket is gone".to_owned()));
         assert_eq!(cache.latest.borrow().ended.map(|(_, interval)| interval), Some(MIN_REFRESH_INTERVAL));
         let (source, runtime) = (source("/nowhere"), Handle::current());
         let listing = cache.get(&source, Duration::ZERO, Instant::now(), &runtime).await;

@@ -9,6 +9,7 @@ use kvorum_config::ArchiveConfig;
 use tokio::sync::Semaphore;
 
 use super::archiver::{ArchiverState, NodeHandles};
+use super::catalog_cache::CatalogCache;
 use super::etcd_export::ExportDisk;
 use super::revision_times::{RevisionTimes, SAMPLE_INTERVAL, Sample, unix_ms};
 use super::{Backups, MAX_CONCURRENT_EXPORTS, MAX_QUEUED_EXPORTS};
@@ -23,13 +24,14 @@ impl Backups {
     pub(crate) fn start(members: &Arc<Members>, overload: OverloadReporter) -> Arc<Self> {
         let node = &members.node;
         let consensus = &members.consensus;
+        let archiver = Arc::default();
         let backups = Arc::new(Self {
             node: Arc::clone(node),
             consensus: Arc::clone(consensus),
             members: Arc::clone(members),
             revision_times: RevisionTimes::open(node.data.root()),
-            archiver: Arc::default(),
-            catalog_cache: Arc::default(),
+            catalog_cache: Arc::new(CatalogCache::new(Arc::clone(&archiver))),
+            archiver,
             exports: Arc::new(Semaphore::new(MAX_CONCURRENT_EXPORTS)),
             export_queue: Semaphore::new(MAX_QUEUED_EXPORTS),
             export_disk: ExportDisk::default(),

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use kvorum_api::{ArchivePoint, ArchiveWindow, BackupStatus, TestRestore};
-use kvorum_archive::{Catalog, Position, TestRestoreRecord};
+use kvorum_api::{ArchiveState, ArchiverStatus, BackupHealth, BackupStatus, judge_archive};
+use kvorum_archive::Catalog;
 use kvorum_core::metrics::MetricSet;
 use tokio::time::Instant;
 
@@ -14,24 +14,6 @@ use super::Backups;
 use super::catalog_cache::{ArchiveLocation, Listing};
 use super::revision_times::unix_ms;
 use crate::deadline::millis;
-use kvorum_api::ArchiverStatus;
-
-fn archive_point(Position { revision, time_ms, .. }: Position) -> ArchivePoint {
-    ArchivePoint { revision, time_ms }
-}
-
-/// Returns `None` for a test restore that is still running.
-fn completed_test_restore(record: TestRestoreRecord) -> Option<TestRestore> {
-    let TestRestoreRecord { node_id, finished_ms, end, keys, bytes, error, .. } = record;
-    Some(TestRestore {
-        node_id,
-        finished_ms: finished_ms?,
-        restored: end.map(archive_point),
-        keys,
-        bytes,
-        error,
-    })
-}
 
 impl Backups {
     /// Returns the location of the cluster's archive; `None` if the node has no archive or no cluster yet.
@@ -40,38 +22,42 @@ impl Backups {
         Some(ArchiveLocation { config, cluster_id: self.archiver.metrics().timeline.unwrap_or(cluster_id) })
     }
 
-    pub(crate) async fn backup_status(&self, timeout: Duration) -> BackupStatus {
+    /// Lists and inspects the archive, unless that was done just now. Waits for it until `deadline`.
+    pub(crate) async fn refresh_listing(&self, deadline: Instant) {
+        if let Some(source) = self.archive_location() {
+            self.catalog_cache.get(&source, Duration::ZERO, deadline, &self.node.runtime).await;
+        }
+    }
+
+    /// Lists the archive again if a member has since seen damage appear or end, so that the windows match the verdict.
+    pub(crate) async fn reconcile_listing(&self, state: &ArchiveState, deadline: Instant) {
+        let inspected = Duration::from_millis(state.inspected_ms_ago.unwrap_or(u64::MAX));
+        self.catalog_cache.expire_if_contradicted(state.damage.is_some(), inspected);
+        self.refresh_listing(deadline).await;
+    }
+
+    /// Returns the contents of the archive as last listed, given what the cluster knows of its `state`.
+    pub(crate) fn backup_status(&self, state: &ArchiveState) -> BackupStatus {
         let mut status = BackupStatus { cluster_id: self.node.cluster_id(), ..BackupStatus::default() };
         let Some(config) = &self.node.config.archive else { return status };
-        status.target = Some(config.redacted_target());
+        status.target = Some(config.normalized_target());
+        status.cluster_id = self.archive_location().map(|source| source.cluster_id);
 
-        let listing = match self.archive_location() {
-            // Wait only half the timeout, to respond even if the target does not.
-            Some(source) => {
-                status.cluster_id = Some(source.cluster_id.clone());
-                let deadline = Instant::now() + timeout / 2;
-                self.catalog_cache.get(&source, Duration::ZERO, deadline, &self.node.runtime).await
-            }
-            None => Listing::default(),
-        };
-
-        let latest_ms = self.last_archived_ms(&listing);
+        let listing = self.catalog_cache.latest();
+        let latest_ms = self.last_archived_ms(&listing, state);
         status.latest_restorable_ms = latest_ms;
         status.lag_ms = Some(self.archive_lag_ms(latest_ms));
 
         // The archiver's own error takes precedence over a failed or unfinished listing.
-        let Listing { catalog, last_test_restore, failure } = listing;
+        let Listing { catalog, failure, .. } = listing;
         let unknown = catalog.is_none().then(|| "the archive is being listed; retry shortly".to_owned());
         let metrics = self.archiver.metrics();
         status.last_error = metrics.last_error.or(failure).or(unknown);
         status.blocking_error = metrics.blocking_error;
-        status.last_test_restore = last_test_restore.and_then(completed_test_restore);
+        status.last_test_restore.clone_from(&state.last_test_restore);
 
         if let Some(Catalog { windows, bases, segments, bytes }) = catalog {
-            let windows = windows.into_iter();
-            let windows =
-                windows.map(|it| ArchiveWindow { from: archive_point(it.from), to: archive_point(it.to) });
-            status.windows = windows.collect();
+            status.windows = windows.into_iter().map(Into::into).collect();
             status.bases = bases;
             status.segments = segments;
             status.bytes = bytes;
@@ -85,8 +71,10 @@ impl Backups {
     }
 
     /// Returns the latest restorable time known to this node, in Unix milliseconds.
-    fn last_archived_ms(&self, listing: &Listing) -> Option<u64> {
-        let shipped = self.archiver.metrics().last_shipped_ms;
+    fn last_archived_ms(&self, listing: &Listing, state: &ArchiveState) -> Option<u64> {
+        // What was shipped after the damage cannot be restored.
+        let is_intact = state.damage.is_none() && !listing.is_damaged;
+        let shipped = if is_intact { self.archiver.metrics().last_shipped_ms } else { 0 };
         let seen = listing.catalog.as_ref().and_then(|catalog| catalog.windows.last());
         let last = seen.map_or(0, |window| window.to.time_ms).max(shipped);
         (last > 0).then_some(last)
@@ -98,21 +86,20 @@ impl Backups {
         latest_ms.map_or_else(|| millis(self.started.elapsed()), lag)
     }
 
-    /// Collects the archive's metrics, if there is one. `member_has_error` is true if any member cannot use
-    /// it.
-    pub(crate) fn collect_metrics(&self, out: &mut MetricSet, member_has_error: bool) {
+    /// Collects the archive's metrics, if there is one.
+    pub(crate) fn collect_metrics(&self, out: &mut MetricSet, state: &ArchiveState) {
         if self.node.config.archive.is_none() {
             return;
         }
         let shipped = self.archiver.metrics();
         let listing = self.catalog_cache.latest();
 
-        let lag = self.archive_lag_ms(self.last_archived_ms(&listing)) / 1_000;
+        let lag = self.archive_lag_ms(self.last_archived_ms(&listing, state)) / 1_000;
         out.gauge("backup_lag_seconds", "Age of the latest restorable point in the archive", lag);
-        let needs_attention = u64::from(member_has_error || shipped.blocking_error.is_some());
+        let needs_attention = u64::from(judge_archive(state).health != BackupHealth::Healthy);
         out.gauge(
             "backup_needs_attention",
-            "Whether the archive has a problem that needs operator action",
+            "Whether the verdict on the archive is anything but healthy (0 or 1)",
             needs_attention,
         );
 
@@ -122,7 +109,7 @@ impl Backups {
         out.counter("backup_shipped_bytes", "Bytes archived by this node", shipped.bytes_total);
         out.counter("backup_failures", "Failed archiving attempts", shipped.failures_total);
 
-        let ended = listing.last_test_restore.as_ref().and_then(|check| check.finished_ms);
+        let ended = state.last_test_restore.as_ref().map(|check| check.finished_ms);
         // If there has never been a test restore, count from the node's start.
         let since = ended.unwrap_or_else(|| unix_ms().saturating_sub(self.archive_lag_ms(None)));
         out.gauge(
@@ -130,7 +117,7 @@ impl Backups {
             "When the last known test restore ended, or else when the node started",
             since / 1_000,
         );
-        let has_failed = listing.last_test_restore.is_some_and(|check| check.error.is_some());
+        let has_failed = state.last_test_restore.as_ref().is_some_and(|check| check.error.is_some());
         out.gauge(
             "backup_last_test_restore_failed",
             "Whether the last test restore failed (0 or 1)",

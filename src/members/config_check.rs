@@ -17,8 +17,6 @@ pub(crate) const ARCHIVE_URL: &str = "archive_url";
 const VISIBILITY_DELAY_MS: u64 = 90_000;
 /// Allowance for the time between the reports of two members.
 const REPORT_SKEW_MS: u64 = 5_000;
-/// The archive lag above which the archive counts as behind.
-const MAX_LAG_MS: u64 = 300_000;
 
 /// The part of a member's [`Status`] that is compared.
 #[derive(Debug, Clone, Copy)]
@@ -169,7 +167,8 @@ fn backup_error(member: Report<'_>, leader: Option<Report<'_>>) -> Option<String
     let is_newer = exceeds(writer.found_ms_ago, archiver.started_ms_ago, REPORT_SKEW_MS);
     let delay = if is_newer { 0 } else { VISIBILITY_DELAY_MS };
     let is_missing = exceeds(writer.found_ms_ago, archiver.missing_ms_ago, delay);
-    let is_stale = exceeds(archiver.lag_ms, writer.lag_ms, MAX_LAG_MS);
+    let is_stale =
+        exceeds(archiver.lag_ms, writer.lag_ms, writer.max_lag_ms().saturating_add(writer.interval_ms));
     // The leader began an archive although the member had one, which has stood still since.
     let is_replaced = exceeds(archiver.found_ms_ago, writer.created_ms_ago, REPORT_SKEW_MS)
         && exceeds(archiver.lag_ms, writer.created_ms_ago, 0);

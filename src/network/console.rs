@@ -47,6 +47,7 @@ macro_rules! files {
 
 static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
     let files = files![
+        "advice.js",
         "api.js",
         "app.js",
         "chart.js",

@@ -15,7 +15,6 @@ use super::Service;
 use super::status::Round;
 use crate::members::config_check::{ARCHIVE_URL, describe};
 use crate::members::peers::status::Statuses;
-use crate::openraft_network::transport::Purpose;
 use kvorum_api::SettingValue;
 
 impl Service {
@@ -24,15 +23,10 @@ impl Service {
         self.node.runtime.spawn(run(Arc::downgrade(self), self.members.peers.statuses.subscribe()));
     }
 
-    /// Queries all members and compares their settings.
-    pub(super) async fn check_config(&self) -> Round {
-        self.compare(&mut self.members.peers.fetch_statuses(Purpose::Forward).await)
-    }
-
     /// Adds the result of the last check to the metrics. Unless `shows_target`, labels omit the archive's
     /// location and the fingerprint of its key.
     pub(super) fn collect_config_metrics(&self, out: &mut MetricSet, shows_target: bool) {
-        let check = self.config_check.lock().clone();
+        let Round { check, archive, .. } = self.last_round.lock().clone();
 
         // Every shared setting has a series, so that it reads 0 while the members agree.
         let mut series: BTreeMap<_, _> =
@@ -57,7 +51,7 @@ impl Service {
 
         let is_stopped = u64::from(check.backup_stopped.is_some());
         out.gauge("backup_stopped", "Whether the leader should be archiving and is not (0 or 1)", is_stopped);
-        self.backups.collect_metrics(out, !check.backup_errors.is_empty());
+        self.backups.collect_metrics(out, &archive);
     }
 }
 
@@ -69,7 +63,7 @@ async fn run(service: Weak<Service>, mut polls: watch::Receiver<Statuses>) {
         for event in logged.update(&round) {
             event.log();
         }
-        *service.config_check.lock() = round.check;
+        *service.last_round.lock() = round;
     }
 }
 
@@ -129,7 +123,7 @@ struct Logged {
 
 impl Logged {
     /// Records a round, and returns what has changed.
-    fn update<'a>(&mut self, Round { check, leader, unreachable }: &'a Round) -> Vec<Event<'a>> {
+    fn update<'a>(&mut self, Round { check, leader, unreachable, .. }: &'a Round) -> Vec<Event<'a>> {
         let mut events = Vec::new();
 
         // A mismatch is reported again only if a node has a value that was not reported yet.
@@ -212,7 +206,12 @@ mod tests {
             advice: String::new(),
         };
         let mismatches = Vec::from_iter(Some(mismatch).filter(|mismatch| mismatch.values.len() > 1));
-        Round { check: ConfigCheck { mismatches, ..ConfigCheck::default() }, leader: Some(1), unreachable }
+        Round {
+            check: ConfigCheck { mismatches, ..ConfigCheck::default() },
+            leader: Some(1),
+            unreachable,
+            ..Round::default()
+        }
     }
 
     #[test]

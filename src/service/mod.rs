@@ -58,7 +58,6 @@ pub use caller::users::{VisibleAuthStore, listed_name_bytes, listed_permission_b
 pub use caller::watches::{WatchCallError, Watches};
 pub use caller::{BackupPermit, Caller};
 pub use hot_prefixes::{LoadByPrefix, PrefixLoad};
-use kvorum_api::ConfigCheck;
 pub use kvorum_api::DiskUsage;
 pub use kvorum_api::SnapshotInfo;
 pub use kvorum_api::{ArchivePoint, ArchiveWindow, BackupStatus, TestRestore};
@@ -67,6 +66,7 @@ pub use kvorum_api::{RaisedAlarm, Status};
 pub use metrics::{EtcdMetrics, MetricsVisibility};
 pub use metrics_history::{HistoryStep, STEP_MS, StepMetrics};
 pub use security_warnings::ListenAddrs;
+use status::Round;
 pub use status::{Identity, StateHash};
 
 /// The node's service layer: its components, plus authentication and admission control.
@@ -83,8 +83,8 @@ pub struct Service {
     pub admission: Arc<AdmissionController>,
     apply_accounts: PerFlow<caller::apply_time::ApplyAccount>,
     stats: Stats,
-    /// The result of the last periodic comparison of the members' settings.
-    config_check: Mutex<ConfigCheck>,
+    /// The result of the last periodic comparison of the members' settings and archivers.
+    last_round: Mutex<Round>,
 }
 
 impl Service {
@@ -117,7 +117,7 @@ impl Service {
             admission,
             apply_accounts: PerFlow::default(),
             stats,
-            config_check: Mutex::default(),
+            last_round: Mutex::default(),
         });
 
         // These tasks need the whole service, and hold it weakly so that they do not keep the node alive.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use kvorum_api::{Advice, ClusterStatus, ConfigCheck, MemberRole, MemberStatus, NodeRole};
+use kvorum_api::{ArchiveState, BackupVerdict, judge_archive};
 use kvorum_core::NodeId;
 use kvorum_core::command::Alarm;
 use kvorum_core::metrics::resident_bytes;
@@ -11,6 +12,7 @@ use openraft::metrics::RaftMetrics;
 
 use super::Service;
 use crate::TypeConfig;
+use crate::backups::revision_times::unix_ms;
 use crate::members::config_check::{Report, check_reports};
 use crate::members::peers::status::Statuses;
 use crate::members::state::NodeState;
@@ -41,12 +43,25 @@ pub struct StateHash {
 }
 
 /// The outcome of querying all members once.
+#[derive(Clone, Default)]
 pub(super) struct Round {
     pub(super) check: ConfigCheck,
+    /// What the members know about the archive.
+    pub(super) archive: ArchiveState,
     /// The leader, if it is confirmed and has responded.
     pub(super) leader: Option<NodeId>,
     /// The members that did not respond.
     pub(super) unreachable: BTreeSet<NodeId>,
+}
+
+impl Round {
+    /// Returns the verdict on the archive, followed by the advice on the other settings that differ.
+    pub(super) fn verdict(&self) -> BackupVerdict {
+        let mut verdict = judge_archive(&self.archive);
+        let others = self.check.mismatches.iter().filter(|mismatch| !mismatch.affects_backup());
+        verdict.advice.extend(others.map(Advice::mismatch));
+        verdict
+    }
 }
 
 /// Converts an alarm to its API representation.
@@ -153,12 +168,25 @@ impl Service {
             .filter(|leader| statuses.get(leader).is_some_and(Result::is_ok));
 
         // A node that is not a member has no cluster whose settings it could compare.
-        let reports: Vec<_> = if self.node.is_member() {
-            statuses.values().flatten().map(Report::from).collect()
-        } else {
-            Vec::new()
-        };
-        Round { check: check_reports(reports.into_iter(), leader), leader, unreachable }
+        let is_member = self.node.is_member();
+        let reports = || statuses.values().flatten().filter(|_| is_member);
+        let check = check_reports(reports().map(Report::from), leader);
+
+        let archivers: Vec<_> =
+            reports().filter_map(|it| Some((it.node_id, it.archiver.as_ref()?))).collect();
+        // The simulation has neither an archive nor a wall clock.
+        let now_ms = if archivers.is_empty() { 0 } else { unix_ms() };
+        let mut archive = ArchiveState::of_cluster(&archivers, leader, &check, now_ms);
+        if leader.is_none() {
+            // Also on a node without `archive_url`: it cannot know how the unreachable members are configured.
+            let id = self.node.id();
+            let has_archive = self.node.config.archive.is_some();
+            let caveat = if has_archive { "" } else { " or learn whether other nodes have archive_url" };
+            archive.stopped = Some(format!(
+                "only the leader archives, and node {id} cannot reach one{caveat}; see `kvorum status`"
+            ));
+        }
+        Round { check, archive, leader, unreachable }
     }
 
     /// Queries every member for its status.
@@ -167,7 +195,8 @@ impl Service {
         let membership = self.consensus.raft_status().membership;
         let voters: BTreeSet<_> = membership.voter_ids().collect();
         let mut statuses = self.members.peers.fetch_statuses(Purpose::Forward).await;
-        let Round { check: config_check, leader: leader_id, .. } = self.compare(&mut statuses);
+        let round = self.compare(&mut statuses);
+        let leader_id = round.leader;
 
         let pending_updates = self.members.changes.pending_address_updates();
         let nodes = membership.nodes().filter_map(|(id, it)| Some((id, &it.addr, statuses.remove(id)?)));
@@ -208,6 +237,19 @@ impl Service {
         let unpromoted = added.filter(|it| !it.is_learner && !voters.contains(&it.id));
         let mut advice = kvorum_api::advise(&members, leader_id);
         advice.extend(unpromoted.map(|it| Advice::awaiting_promotion(it.id, &it.addr)));
-        ClusterStatus { advice, cluster_id: self.node.cluster_id(), leader_id, members, config_check }
+
+        // Without a leader, the advice on the quorum explains why nothing is archived.
+        let verdict = round.verdict();
+        advice.extend(
+            verdict.advice.into_iter().filter(|it| leader_id.is_some() || it.code != "backup_stopped"),
+        );
+        ClusterStatus {
+            advice,
+            backup_health: verdict.health,
+            cluster_id: self.node.cluster_id(),
+            leader_id,
+            members,
+            config_check: round.check,
+        }
     }
 }

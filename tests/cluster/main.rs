@@ -10,6 +10,8 @@ mod auth;
 #[cfg(test)]
 mod backup;
 #[cfg(test)]
+mod backup_verdict;
+#[cfg(test)]
 mod bootstrap;
 #[cfg(test)]
 mod bursts;

@@ -150,7 +150,8 @@ const ISSUES = [
   [{ cannot_vote: 'it is empty' }, {}, advice('cannot_vote'), 'Node 2 cannot vote yet: it is empty'],
   [{ cert_expires_in_days: 1 }, {}, advice('certificate_expiry'), 'The certificate of node 2 expires in 1 day.'],
   [{}, {}, advice('low_disk'), 'Low disk space: node 2 is odd'],
-  [{ security_warnings: [{ code: 'w', message: 'auth is disabled', command: 'kvorum auth enable' }] }, {}, [], 'Security warning on node 2: auth is disabled', 'kvorum auth enable --context prod'],
+  [{}, {}, advice('auth_disabled', 'kvorum auth enable {target}'), 'Security warning: node 2 is odd', 'kvorum auth enable --context prod'],
+  [{}, {}, advice('backup_damaged', 'kvorum backup create /backup {cluster}'), 'Node 2 is odd', 'kvorum backup create /backup --context prod'],
   [{}, { status: null }, advice('unreachable', 'sudo systemctl start kvorum'), 'Node 2 (kv2) at', 'sudo systemctl start kvorum'],
   [{}, { lag: 50_000 }, advice('lagging'), 'Node 2 is 50,000 entries behind.'],
   [{}, {}, advice('upgrade_not_finalized'), 'An upgrade is not finalized, so the nodes can still be rolled back.'],
@@ -176,6 +177,22 @@ test('every problem is reported with its remedy', () => withPage(cluster, '#/clu
     Object.assign(data.members[1], window.patches[1]);
     data.advice = window.patches[2];
     return new Response(JSON.stringify(data), response);
+  };
+}` }));
+
+test('node without a verdict is shown as unknown on both screens', () => withPage(cluster, '#/cluster', async (page) => {
+  await waitForText(page, 'The state of backups, settings and security is unknown');
+  assert.doesNotMatch(await page.title(), /healthy/);
+  await go(page, '#/backups');
+  await waitForText(page, 'The state of the backup is unknown', 'gives no verdict');
+}, { before: `${asRoot}{
+  const { fetch } = window;
+  window.fetch = async (url, options) => {
+    const response = await fetch(url, options);
+    if (!url.endsWith('/v1/members') && !url.endsWith('/v1/backup/status')) return response;
+    const data = await response.json();
+    if (data.health) delete data.advice;
+    return new Response(JSON.stringify({ ...data, health: undefined, backup_health: undefined }), response);
   };
 }` }));
 

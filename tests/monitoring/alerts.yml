@@ -497,31 +497,7 @@ tests:
                 from it would lose. Check its disk and its link to the leader.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumstandbybehind
 
-  - name: archive lag fires only if every node reports it
-    interval: 1m
-    input_series:
-      - series: 'kvorum_backup_lag_seconds{job="kvorum", instance="n1"}'
-        values: '0+60x30'
-      - series: 'kvorum_backup_lag_seconds{job="kvorum", instance="n2"}'
-        values: '0+60x30'
-      - series: 'kvorum_backup_lag_seconds{job="kvorum-orders", instance="n1"}'
-        values: '5x30'
-      - series: 'kvorum_backup_lag_seconds{job="kvorum-orders", instance="n2"}'
-        values: '0+60x30'
-    alert_rule_test:
-      - { eval_time: 8m, alertname: KvorumBackupLate }
-      - eval_time: 20m
-        alertname: KvorumBackupLate
-        exp_alerts:
-          - exp_labels: { severity: warning, job: kvorum }
-            exp_annotations:
-              summary: Continuous backup of kvorum is lagging.
-              description: >-
-                Writes from the last 20m 0s are not archived yet, and would be lost with the cluster.
-                `kvorum backup status` shows the cause and the fix.
-              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackuplate
-
-  - name: node without archive_url joins and becomes leader, during a rolling quota change
+  - name: node without archive_url joins, during a rolling quota change
     interval: 1m
     input_series:
       - series: 'kvorum_config_mismatch{job="kvorum", instance="n1", setting="archive_url", values="/b on nodes 1, 2; unset on node 4"}'
@@ -532,8 +508,6 @@ tests:
         values: '_x8 1x5 stale'
       - series: 'kvorum_config_mismatch{job="kvorum", instance="n1", setting="auth_token"}'
         values: '0x30'
-      - series: 'kvorum_backup_stopped{job="kvorum", instance="n4"}'
-        values: '0x15 1x15'
     alert_rule_test:
       - { eval_time: 5m, alertname: KvorumConfigMismatch }
       - eval_time: 12m
@@ -546,19 +520,8 @@ tests:
                 archive_url is /b on nodes 1, 2; unset on node 4. Set the same value on all nodes, and
                 restart the changed nodes one at a time. `kvorum status` explains the risk.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumconfigmismatch
-      - { eval_time: 17m, alertname: KvorumBackupStopped }
-      - eval_time: 20m
-        alertname: KvorumBackupStopped
-        exp_alerts:
-          - exp_labels: { severity: warning, job: kvorum }
-            exp_annotations:
-              summary: Continuous backup of kvorum has stopped.
-              description: >-
-                The leader has no archive_url or cannot write to the archive, so new writes are not
-                backed up. `kvorum backup status` shows the node and the cause.
-              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupstopped
 
-  - name: cloned data directory writes to one cluster's archive
+  - name: one node's verdict on one cluster's archive is not healthy
     interval: 1m
     input_series:
       - series: 'kvorum_backup_needs_attention{job="kvorum", instance="n1"}'
@@ -568,7 +531,7 @@ tests:
       - series: 'kvorum_backup_needs_attention{job="kvorum-orders", instance="n1"}'
         values: '0x31'
     alert_rule_test:
-      - { eval_time: 3m, alertname: KvorumBackupNeedsAttention }
+      - { eval_time: 2m, alertname: KvorumBackupNeedsAttention }
       - eval_time: 20m
         alertname: KvorumBackupNeedsAttention
         exp_alerts:
@@ -576,49 +539,9 @@ tests:
             exp_annotations:
               summary: The archive of kvorum needs attention.
               description: >-
-                The archive's storage is misbehaving, or another cluster with the same ID is writing to
-                it. This won't clear by itself. `kvorum backup status` shows the fix.
+                Archiving has stopped or lags, or the archive is damaged or unverified, so a restore may
+                lack writes. `kvorum backup status` shows the cause and the fix.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupneedsattention
-
-  - name: test restores fail, stop or succeed
-    interval: 5m
-    input_series:
-      - series: 'kvorum_backup_last_test_restore_failed{job="kvorum-corrupt", instance="n1"}'
-        values: '0 1x619'
-      - series: 'kvorum_backup_last_test_restore_failed{job="kvorum-corrupt", instance="n2"}'
-        values: '0x620'
-      - series: 'kvorum_backup_last_test_restore_timestamp_seconds{job="kvorum-idle", instance="n1"}'
-        values: '3600x620'
-      - series: 'kvorum_backup_last_test_restore_failed{job="kvorum", instance="n1"}'
-        values: '0x620'
-      - series: 'kvorum_backup_last_test_restore_timestamp_seconds{job="kvorum", instance="n1"}'
-        values: '0+300x620'
-    alert_rule_test:
-      - { eval_time: 30m, alertname: KvorumBackupUnverified }
-      - eval_time: 3h
-        alertname: KvorumBackupUnverified
-        exp_alerts:
-          - exp_labels: { severity: warning, job: kvorum-corrupt }
-            exp_annotations: &corrupt
-              summary: The archive of kvorum-corrupt is unverified.
-              description: >-
-                The last test restore failed, or none has run for two days, so the archive may not be
-                restorable. `kvorum backup status` shows which. Take backups with `kvorum backup create`
-                until this is fixed.
-              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupunverified
-      - eval_time: 51h
-        alertname: KvorumBackupUnverified
-        exp_alerts:
-          - exp_labels: { severity: warning, job: kvorum-corrupt }
-            exp_annotations: *corrupt
-          - exp_labels: { severity: warning, job: kvorum-idle }
-            exp_annotations:
-              summary: The archive of kvorum-idle is unverified.
-              description: >-
-                The last test restore failed, or none has run for two days, so the archive may not be
-                restorable. `kvorum backup status` shows which. Take backups with `kvorum backup create`
-                until this is fixed.
-              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupunverified
 
   - name: kvorum_raft_log_retention_exceeded_total rises once
     interval: 1m

@@ -17,9 +17,12 @@ after(closeBrowser);
 // The browser logs the requests that are rejected before the login.
 const expectedErrors = /status of 401/;
 
+// A node of 0.1.0 gives no verdict, which only a later console expects.
+const lacksVerdict = async () => (await (await fetch(`${cluster.origin()}/version`)).json()).version === '0.1.0';
+
 async function showsAllMembers(page) {
   const { version } = await (await fetch(`${cluster.origin()}/version`)).json();
-  await waitForText(page, 'The cluster is healthy', '1 can fail without an outage.');
+  await waitForText(page, (await lacksVerdict()) ? 'gives no verdict' : 'The cluster is healthy', '1 can fail without an outage.');
   await waitFor(`three members run ${version}`, async () => {
     const rows = await page.$$eval('tbody tr', (all) => all.map(({ innerText }) => innerText));
     return rows.filter((row) => /leader|follower/.test(row) && row.includes(version)).length === 3;
@@ -49,7 +52,7 @@ test('console of one release shows the cluster of the other', () => withPage(clu
   await go(page, '#/users');
   await waitForText(page, 'Authentication is enabled.', 'read and write keys with the prefix app/');
   await go(page, '#/backups');
-  await waitForText(page, /The last .* can be restored/, 'kvorum restore --from');
+  await waitForText(page, (await lacksVerdict()) ? 'The state of the backup is unknown' : /The last .* can be restored/, 'kvorum restore --from');
   await go(page, '#/live');
   await waitForText(page, 'Live from node');
   await go(page, '#/load');

@@ -103,8 +103,13 @@ cli_manages_leases() {
 # cli_backs_up CLI ENDPOINT FILE
 cli_backs_up() {
     local root=(as_root "$1" "$2")
-    until_true 'the archive is restorable' returns '.windows | length == 1' "${root[@]}" backup status
-    prints "$ARCHIVE" "${root[@]}" backup status
+    if [[ $1 == "$NEW" ]] && [[ $("${root[@]}" status -o json | jq -r .backup_health) == unknown ]]; then
+        fails_with 1 backup_unknown "${root[@]}" backup status
+        fails_with 1 '^restorable from' "${root[@]}" backup status
+    else
+        until_true 'the archive is restorable' returns '.windows | length == 1' "${root[@]}" backup status
+        prints "$ARCHIVE" "${root[@]}" backup status
+    fi
     returns ".revision >= $(last_acknowledged)" "${root[@]}" backup create "$3"
     prints "$3" "$1" backup verify "$3"
 }

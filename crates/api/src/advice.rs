@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{MemberRole, MemberStatus, RaisedAlarm};
+use crate::{MemberRole, MemberStatus, Mismatch, RaisedAlarm, SecurityWarning};
 
 /// Lag in log entries above which a node is reported.
 const LAG_WARNING_ENTRIES: u64 = 5_000;
@@ -63,7 +63,8 @@ pub struct Advice {
     /// A description in English.
     pub message: String,
     /// Shell commands in blocks of lines, of which the first usually suffices. `{cluster}` stands for the options
-    /// that connect to the cluster, and `{node}` for those that connect to one running node.
+    /// that connect to the cluster, `{target}` for those that only select it, and `{node}` for those that connect to one
+    /// running node.
     pub steps: Vec<String>,
 }
 
@@ -77,9 +78,30 @@ impl Advice {
 kvorum member list {cluster}";
         advice("awaiting_promotion", Severity::Warning, Some(id), message, &[steps])
     }
+
+    /// Returns the advice on a setting that differs between members.
+    pub fn mismatch(mismatch: &Mismatch) -> Self {
+        let severity = if mismatch.affects_backup() { Severity::Error } else { Severity::Warning };
+        let steps = format!("# {}", mismatch.advice.replace("; ", "\n# "));
+        advice("config_mismatch", severity, None, mismatch.message.clone(), &[&steps])
+    }
+
+    /// Returns what a client shows in place of the advice of a node whose verdict is [unknown](crate::BackupHealth).
+    pub fn unknown_verdict() -> Self {
+        let message =
+            "the state of backups, settings and security is unknown: the node gives no verdict".to_owned();
+        let upgrade = "# it runs another release; finish the upgrade, or use the `kvorum` of its release";
+        advice("backup_unknown", Severity::Warning, None, message, &[upgrade])
+    }
 }
 
-fn advice(code: &str, severity: Severity, node_id: Option<u64>, message: String, steps: &[&str]) -> Advice {
+pub(crate) fn advice(
+    code: &str,
+    severity: Severity,
+    node_id: Option<u64>,
+    message: String,
+    steps: &[&str],
+) -> Advice {
     let steps = steps.iter().map(|&step| step.to_owned()).collect();
     Advice { code: code.to_owned(), severity, node_id, message, steps }
 }
@@ -94,7 +116,30 @@ pub fn advise(members: &[MemberStatus], leader: Option<u64>) -> Vec<Advice> {
         .chain(cluster.for_alarms())
         .chain(cluster.for_upgrade())
         .chain(cluster.for_quorum())
+        .chain(advise_on_security(members))
         .collect()
+}
+
+/// Returns each distinct security warning of `members` once, with the nodes that have it.
+pub fn advise_on_security(members: &[MemberStatus]) -> Vec<Advice> {
+    let mut found: Vec<(&SecurityWarning, Vec<String>)> = Vec::new();
+    for member in members {
+        for warning in member.status.iter().flat_map(|status| &status.security_warnings) {
+            match found.iter_mut().find(|(known, _)| *known == warning) {
+                Some((_, ids)) => ids.push(member.id.to_string()),
+                None => found.push((warning, vec![member.id.to_string()])),
+            }
+        }
+    }
+
+    let to_advice = |(SecurityWarning { code, message, command }, ids): (&SecurityWarning, Vec<String>)| {
+        let (nodes, are) = if ids.len() == 1 { ("node", "is") } else { ("nodes", "are") };
+        let message = format!("{nodes} {} {are} unsecured: {message}", ids.join(", "));
+        // The node has named the credentials that this command needs.
+        let command = command.replace("kvorum auth enable", "kvorum auth enable {target}");
+        advice(code, Severity::Warning, None, message, &[&command])
+    };
+    found.into_iter().map(to_advice).collect()
 }
 
 struct Cluster<'a> {

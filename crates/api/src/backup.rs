@@ -2,17 +2,26 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::Mismatch;
+use crate::{Advice, BackupHealth, Mismatch};
+
+/// The lag above which an archive counts as behind, unless its interval is long.
+const MAX_LAG_MS: u64 = 5 * 60_000;
 
 /// Status of the cluster's archive, as seen by the responding node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BackupStatus {
+    /// The verdict on the archive.
+    #[serde(default)]
+    pub health: BackupHealth,
+    /// The reasons for the verdict and any differing settings, and how to fix them.
+    #[serde(default)]
+    pub advice: Vec<Advice>,
     /// Name of the cluster's directory in the archive: its id as 16 hexadecimal digits, followed by a dash
     /// and 8 more if another cluster with that id archived there first.
     pub cluster_id: Option<String>,
-    /// Bucket or directory of the archive. Absent if this node has none; then only `blocking_error`,
-    /// `stopped` and `mismatches` are meaningful.
+    /// Bucket or directory of the archive. Absent if this node has none; then only `health`, `advice`,
+    /// `blocking_error`, `stopped` and `mismatches` are meaningful.
     pub target: Option<String>,
     /// Latest restorable time, in Unix milliseconds; absent until known.
     pub latest_restorable_ms: Option<u64>,
@@ -97,4 +106,34 @@ pub struct ArchiverStatus {
     pub started_ms_ago: Option<u64>,
     /// Milliseconds since it found no archive as the leader, and began a new one.
     pub created_ms_ago: Option<u64>,
+    /// Its `archive_interval`, in milliseconds.
+    #[serde(default)]
+    pub interval_ms: u64,
+    /// Why the last base backup or prune failed, while the log is still being archived.
+    pub maintenance_error: Option<String>,
+    /// What it found when it last inspected the archive.
+    pub inspection: Option<ArchiveInspection>,
+    /// The last completed test restore that it knows of.
+    pub last_test_restore: Option<TestRestore>,
+    /// Why it could not start a test restore, or record its result.
+    pub test_error: Option<String>,
+}
+
+impl ArchiverStatus {
+    /// Returns the lag in milliseconds above which the archive counts as behind.
+    pub fn max_lag_ms(&self) -> u64 {
+        MAX_LAG_MS.max(self.interval_ms.saturating_mul(2))
+    }
+}
+
+/// The state of an archive's latest base backup and the log after it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ArchiveInspection {
+    /// Milliseconds since the inspection began.
+    pub ms_ago: u64,
+    /// The time of the oldest base backup, in Unix milliseconds; null if there is none.
+    pub oldest_base_ms: Option<u64>,
+    /// What is missing or unusable, if anything.
+    pub damage: Option<String>,
 }

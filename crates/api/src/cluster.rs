@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Advice, ArchiverStatus, RaisedAlarm};
+use crate::{Advice, ArchiverStatus, BackupHealth, RaisedAlarm};
 
 /// A node's current Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -258,6 +258,9 @@ pub struct ClusterStatus {
     pub members: Vec<MemberStatus>,
     /// The problems of the cluster, and how to fix them.
     pub advice: Vec<Advice>,
+    /// The verdict on continuous backup. While there is a leader, `advice` has its reasons.
+    #[serde(default)]
+    pub backup_health: BackupHealth,
     /// The configuration check across the members that responded.
     #[serde(flatten)]
     pub config_check: ConfigCheck,
@@ -288,6 +291,13 @@ pub struct Mismatch {
     pub message: String,
     /// The consequence, and what to do.
     pub advice: String,
+}
+
+impl Mismatch {
+    /// Returns whether the setting is one of continuous backup.
+    pub fn affects_backup(&self) -> bool {
+        self.setting.starts_with("archive_")
+    }
 }
 
 /// One value of a setting, and the members that have it.

@@ -14,6 +14,7 @@
 
 mod advice;
 mod backup;
+mod backup_verdict;
 mod cluster;
 mod error_code;
 mod kv;
@@ -21,6 +22,7 @@ mod maintenance;
 
 pub use advice::*;
 pub use backup::*;
+pub use backup_verdict::*;
 pub use cluster::*;
 pub use error_code::*;
 pub use kv::*;

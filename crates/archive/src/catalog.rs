@@ -1,11 +1,13 @@
 //! The archive's catalog of restorable time ranges, chain verification, and pruning.
 
+use kvorum_api::ArchiveWindow;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::Archive;
 use crate::chain::resolve_forks;
 use crate::encryption::ContentError;
 use crate::error::ArchiveError;
+use crate::inspection::Finding;
 use crate::position::{Position, StoredObject};
 use crate::segment::SegmentHeader;
 
@@ -23,6 +25,12 @@ pub struct Window {
     pub from: Position,
     /// The latest restorable position.
     pub to: Position,
+}
+
+impl From<Window> for ArchiveWindow {
+    fn from(Window { from, to }: Window) -> Self {
+        Self { from: from.into(), to: to.into() }
+    }
 }
 
 /// The contents of an archive.
@@ -63,16 +71,18 @@ impl Pruned {
 
 impl Archive {
     /// Determines what can be restored. Lists all objects, and reads the preamble of the last segment before
-    /// each next base to see whether the log reaches it. Takes tens of seconds with hundreds of thousands of
-    /// segments.
+    /// each next base to see whether the log reaches it. Objects that were found unusable do not count. Takes tens of
+    /// seconds with hundreds of thousands of segments.
     ///
     /// # Errors
     /// [`ArchiveError::Store`] if the target cannot be read, [`ArchiveError::WrongKey`] if it needs another
     /// key, [`ArchiveError::Unencrypted`] if there is a key and no base is encrypted.
     pub async fn catalog(&self) -> Result<Catalog, ArchiveError> {
-        let bases = self.bases().await?;
+        let mut bases = self.bases().await?;
         let bytes = bases.iter().map(|base| base.bytes).sum();
         let mut catalog = Catalog { windows: Vec::new(), bases: bases.len() as u64, segments: 0, bytes };
+        let findings = self.findings().await?;
+        bases.retain(|base| !findings.contains(&Finding::BadBase(base.begin)));
 
         let mut segments = Vec::new();
         let mut listing = self.objects.list(&self.subdir("log"), None);
@@ -82,14 +92,18 @@ impl Archive {
             segments.push(segment);
         }
 
-        // For each base, the first and last segment before the next base, or before a lost segment.
+        // For each base, the first and last segment before the next base, or before a lost or unusable segment.
         let mut ends: Vec<Option<(StoredObject, StoredObject)>> = vec![None; bases.len()];
         let mut next_index = 0;
+        let mut interrupted = None;
         for segment in resolve_forks(segments) {
             // Segments before the first base are leftovers of pruning.
             let nth = bases.partition_point(|base| base.begin <= segment.begin).wrapping_sub(1);
             let (Some(base), Some(ends)) = (bases.get(nth), ends.get_mut(nth)) else { continue };
-            if segment.begin.index <= next_index.max(base.begin.index) {
+            if findings.contains(&Finding::BadSegment(segment.begin)) {
+                interrupted = Some(nth);
+            }
+            if interrupted != Some(nth) && segment.begin.index <= next_index.max(base.begin.index) {
                 next_index = next_index.max(segment.link.map_or(0, |link| link.end));
                 *ends = Some((ends.map_or(segment, |(first, _)| first), segment));
             }
@@ -243,6 +257,7 @@ impl Archive {
             }
         }
         pruned.merge(self.prune_test_restores(keep_from_ms / DAY_MS).await?);
+        self.remove_findings(|finding| finding.position() < oldest.begin).await?;
         for dir in ["base", "log", "check"] {
             self.objects.remove_unfinished(&self.subdir(dir)).await?;
         }

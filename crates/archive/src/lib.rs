@@ -7,7 +7,8 @@
 //! - **segments** of the log applied after them ([`Segment`]), and
 //! - **test restore records**, which show that it can be restored ([`TestRestoreRecord`]).
 //!
-//! It also records which clusters this one has succeeded ([`Archive::predecessors`]).
+//! It also records which clusters this one has succeeded ([`Archive::predecessors`]), and which objects are unusable
+//! ([`Finding`]).
 //!
 //! A [`Position`] lies between two log entries. Objects are named by their start position, so a listing alone
 //! shows which are needed, and in which order. This crate knows nothing of the server or of the contents of
@@ -31,6 +32,7 @@ mod chain;
 mod directory;
 mod encryption;
 mod error;
+mod inspection;
 mod key;
 mod lineage;
 mod object_io;
@@ -46,6 +48,7 @@ pub use archive::{Archive, ChainEnd, RawSegment};
 pub use base::{BaseReader, BaseWriter};
 pub use catalog::{Catalog, Pruned, Window};
 pub use error::ArchiveError;
+pub use inspection::{Finding, Inspection};
 pub use key::{Key, KeyError};
 pub use position::{Mark, Position, Sample, StoredObject};
 pub use segment::{MAX_ENTRY_BYTES, Segment, SegmentHeader};

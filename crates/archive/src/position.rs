@@ -1,5 +1,6 @@
 //! Positions in a cluster's history, and the object names derived from them.
 
+use kvorum_api::ArchivePoint;
 use serde::{Deserialize, Serialize};
 
 /// Number of hexadecimal digits of a checksum that go into an object name.
@@ -15,6 +16,12 @@ pub struct Position {
     pub revision: i64,
     /// When the state was reached, in Unix milliseconds.
     pub time_ms: u64,
+}
+
+impl From<Position> for ArchivePoint {
+    fn from(Position { revision, time_ms, .. }: Position) -> Self {
+        Self { revision, time_ms }
+    }
 }
 
 /// A revision, and a time by which it had been reached.

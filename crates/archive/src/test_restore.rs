@@ -2,6 +2,7 @@
 
 use std::time::UNIX_EPOCH;
 
+use kvorum_api::TestRestore;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::Archive;
@@ -39,6 +40,30 @@ pub struct TestRestoreRecord {
     pub error: Option<String>,
 }
 
+impl TestRestoreRecord {
+    /// Returns its result; `None` while it is running.
+    pub fn completed(&self) -> Option<TestRestore> {
+        Some(TestRestore {
+            node_id: self.node_id,
+            finished_ms: self.finished_ms?,
+            restored: self.end.map(Into::into),
+            keys: self.keys,
+            bytes: self.bytes,
+            error: self.error.clone(),
+        })
+    }
+
+    /// Returns whether `claim` comes too early, if it is for the same day.
+    pub fn blocks(&self, claim: &Self) -> bool {
+        let is_recent = |time_ms| claim.started_ms.saturating_sub(time_ms) < RETRY_AFTER_MS;
+        match self.finished_ms {
+            None => is_recent(self.started_ms),
+            Some(_) if self.error.is_none() => true,
+            Some(finished_ms) => is_recent(finished_ms) && claim.base <= self.base,
+        }
+    }
+}
+
 /// Identifies a claimed test restore within an archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TestRestoreId {
@@ -67,7 +92,7 @@ impl TestRestoreId {
 impl Archive {
     /// Claims the test restore of `day` (days since 1970-01-01) by writing `claim`. Returns `None` if it is
     /// done or running on another node. One that failed or never finished can be claimed again after four
-    /// hours.
+    /// hours, and one that failed also as soon as the claim names a later base backup.
     ///
     /// # Errors
     /// [`ArchiveError`] if the target or an existing record cannot be read, or the claim cannot be written.
@@ -79,12 +104,7 @@ impl Archive {
         let last = self.list_test_restores().await?.into_iter().rfind(|(id, _)| id.day == day);
         let mut id = TestRestoreId { day, attempt: 1 };
         if let Some((last, _)) = last {
-            let blocks_retry = |record: TestRestoreRecord| {
-                let is_done = record.finished_ms.is_some() && record.error.is_none();
-                is_done
-                    || claim.started_ms.saturating_sub(record.finished_ms.unwrap_or(record.started_ms))
-                        < RETRY_AFTER_MS
-            };
+            let blocks_retry = |record: TestRestoreRecord| record.blocks(claim);
             if self.read_test_restore(last).await?.is_some_and(blocks_retry) || last.attempt >= MAX_ATTEMPTS {
                 return Ok(None);
             }

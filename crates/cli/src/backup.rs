@@ -78,11 +78,11 @@ const STATUS_HELP: &str = help!(
 
 Nodes with --archive-url archive all changes for point-in-time recovery, and one of them runs a
 test restore every day. This shows which times can be restored, and the last test's result. The
-exit code is 1, on any node, if nothing is restorable, archiving has stopped, the nodes' archive
-settings differ, the archive lags by more than five minutes, or the last test failed or is more
-than two days old. It is 3 if no archive is configured. With --from, no node is contacted, all
-clusters in the archive are shown, and only a failed test or an empty or unreadable archive is an
-error."
+exit code is 0 if the cluster's verdict is healthy, 3 if no archive is configured, and otherwise
+1: nothing is restorable, archiving has stopped or lags, the archive is damaged or unverified,
+the nodes' archive settings differ, or the node gives no verdict. With --from, no node is
+contacted, all clusters in the archive are shown, and only a failed test or an empty, damaged or
+unreadable archive is an error."
 );
 
 const CONFIRM_HELP: &str = help!(

@@ -12,8 +12,9 @@ use serde_json::json;
 
 use crate::args::{ClientArgs, help};
 use crate::failure::Failure;
+use crate::history::ReusableOptions;
 use crate::output::{Io, or_dash};
-use crate::status::{add_names, format_security_warnings};
+use crate::status::{Placeholders, add_names};
 use replace::ReplaceArgs;
 
 pub(crate) const MEMBER_HELP: &str = help!(
@@ -490,13 +491,13 @@ pub(crate) async fn init(args: InitArgs, io: &mut Io<'_>) -> Result<(), Failure>
         members.iter().filter(|member| member.role == MemberRole::Voter).count().max(voters.len()).max(1);
     let text =
         format!("bootstrapped a cluster with {voters} {}", if voters == 1 { "voter" } else { "voters" });
-    let statuses: Vec<_> = members.into_iter().filter_map(|member| member.status).collect();
     io.done(&text, &json!({ "endpoint": endpoint, "voters": voters }))?;
     io.out.flush()?;
-    for warning in format_security_warnings(
-        statuses.iter().map(|status| (status.node_id, &status.security_warnings[..])),
-    ) {
-        io.notice(&warning);
+
+    let target = ReusableOptions::default().with_cluster(&args.client.connection, &client).text();
+    let placeholders = Placeholders { target: &target, ..Placeholders::default() };
+    for advice in kvorum_api::advise_on_security(&members) {
+        io.notice(&format!("warning: {}:\n  {}", advice.message, placeholders.steps(&advice)));
     }
     Ok(())
 }

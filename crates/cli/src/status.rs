@@ -5,7 +5,6 @@
 //! still useful.
 
 mod advice;
-mod config_check;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,11 +13,12 @@ use clap::Args;
 use futures_util::future::{Either, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use kvorum_client::{
-    Advice, Alarm, Client, ConfigCheck, Error, ErrorCode, Member, MemberRole, Members, NodeStatus,
-    SecurityWarning,
+    Advice, Alarm, BackupHealth, Client, ConfigCheck, Error, ErrorCode, Member, MemberRole, Members,
+    NodeStatus, SecurityWarning, Severity,
 };
 use serde::Serialize;
 
+pub(crate) use self::advice::Placeholders;
 use crate::args::{ClientArgs, help};
 use crate::failure::{Exit, Failure};
 use crate::history::ReusableOptions;
@@ -40,7 +40,7 @@ only to users who may read all keys. CERTIFICATE is the remaining validity of a 
 certificate, if it has one. The exit code is 5 if no leader is confirmed, and 1 if an
 alarm is active, data is corrupt, a disk has stalled, a running node's peer port is
 blocked, a new cluster was forced from a member, the endpoints belong to different clusters,
-continuous backup has stopped or cannot run on some node, or settings differ between nodes."
+continuous backup is failing, or settings differ between nodes."
 );
 
 /// Nodes learn of a new leader at different times. Poll up to this many times for them to agree.
@@ -119,11 +119,11 @@ struct Overview {
     /// The alarms reported by any node.
     alarms: BTreeSet<Alarm>,
     nodes: Vec<Node>,
-    #[serde(skip)]
     advice: Vec<Advice>,
     /// The endpoint that has reported the membership.
     #[serde(skip)]
     endpoint: String,
+    backup_health: BackupHealth,
     #[serde(flatten)]
     config_check: ConfigCheck,
 }
@@ -150,6 +150,15 @@ impl Overview {
             };
             Some(Failure::failed(code, message).hint("see \"Gray failures\" in docs/how-to/operations.md"))
         })
+    }
+
+    /// Returns the error for a failing backup, or else for a setting that differs between nodes.
+    fn verdict_failure(&self) -> Option<Failure> {
+        let advice = self.advice.iter().find(|advice| {
+            let is_backup_error = advice.code.starts_with("backup_") && advice.severity != Severity::Warning;
+            is_backup_error || advice.code == "config_mismatch"
+        })?;
+        Some(Failure::failed(advice.code.as_str(), advice.message.as_str()))
     }
 
     /// Returns whether a reachable node has not learned of the leader.
@@ -205,15 +214,10 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
         // The table may be that of the abandoned cluster, which the advice would repair.
         print_table(&overview, io)?;
     } else {
-        // The nodes already include the other options that this command needs.
-        let cluster_option = ReusableOptions::default().with_cluster(connection, &client).text();
-        let security_warnings = overview.nodes.iter_mut().flat_map(|node| &mut node.security_warnings);
-        for warning in security_warnings.filter(|warning| warning.code == "auth_disabled") {
-            warning.command = format!("{} {cluster_option}", warning.command);
-        }
+        let target = ReusableOptions::default().with_cluster(connection, &client).text();
         let node = args.repeated.with_option("endpoints", &connection.as_written(&overview.endpoint)).text();
         print_table(&overview, io)?;
-        print_advice(&overview, &cluster, &node, io)?;
+        print_advice(&overview, &Placeholders { cluster: &cluster, target: &target, node: &node }, io)?;
     }
 
     if let Some(failure) = split_brain {
@@ -257,7 +261,7 @@ fn check_health(overview: &Overview, cluster: &str) -> Result<(), Failure> {
         let hint = "nodes repair themselves if they can; see \"Data corruption\" in docs/how-to/disaster-recovery.md";
         return Err(Failure::failed(ErrorCode::StorageCorrupt, "a node's data is corrupt").hint(hint));
     }
-    if let Some(failure) = overview.gray_failure().or_else(|| config_check::failure(&overview.config_check)) {
+    if let Some(failure) = overview.gray_failure().or_else(|| overview.verdict_failure()) {
         return Err(failure);
     }
     Ok(())
@@ -311,42 +315,19 @@ fn print_table(overview: &Overview, io: &mut Io<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints any problems. `cluster` and `node` are the options for [`advice::for_cluster`].
-fn print_advice(overview: &Overview, cluster: &str, node: &str, io: &mut Io<'_>) -> Result<(), Failure> {
-    for advice in advice::for_cluster(overview, cluster, node)
-        .into_iter()
-        .chain(config_check::advice(&overview.config_check, cluster))
-    {
+/// Prints any problems.
+fn print_advice(
+    overview: &Overview,
+    placeholders: &Placeholders<'_>,
+    io: &mut Io<'_>,
+) -> Result<(), Failure> {
+    for advice in advice::for_cluster(overview, placeholders) {
         io.styled_line(advice.style, &advice.message)?;
         for step in advice.steps.lines() {
             io.line(&format!("  {step}"))?;
         }
     }
-
-    let open = overview.nodes.iter().filter_map(|node| Some((node.id?, &node.security_warnings[..])));
-    for warning in format_security_warnings(open) {
-        io.styled_line(WARNING, &warning)?;
-    }
     Ok(())
-}
-
-/// Formats each distinct security warning of these nodes once, with the command that fixes it on its own
-/// line.
-pub(crate) fn format_security_warnings<'a>(
-    nodes: impl Iterator<Item = (u64, &'a [SecurityWarning])>,
-) -> Vec<String> {
-    let mut found: Vec<(&SecurityWarning, Vec<String>)> = Vec::new();
-    for (id, warning) in nodes.flat_map(|(id, open)| open.iter().map(move |warning| (id, warning))) {
-        match found.iter_mut().find(|(known, _)| *known == warning) {
-            Some((_, ids)) => ids.push(id.to_string()),
-            None => found.push((warning, vec![id.to_string()])),
-        }
-    }
-    let lines = found.into_iter().map(|(SecurityWarning { message, command, .. }, ids)| {
-        let (nodes, are) = if ids.len() == 1 { ("node", "is") } else { ("nodes", "are") };
-        format!("warning: {nodes} {} {are} unsecured: {message}:\n  {command}", ids.join(", "))
-    });
-    lines.collect()
 }
 
 /// Returns the membership as seen by a node that has a leader, or else by the first node that responds, and that
@@ -375,7 +356,11 @@ async fn members(client: &Client) -> Result<(Members, &str), Error> {
     Ok(best)
 }
 
-fn from_members(members: Members, endpoint: &str) -> Overview {
+fn from_members(mut members: Members, endpoint: &str) -> Overview {
+    if members.backup_health == BackupHealth::Unknown {
+        members.advice.push(Advice::unknown_verdict());
+    }
+
     let statuses = members.members.iter().filter_map(|member| member.status.as_ref());
     let alarms = statuses.flat_map(|status| status.alarms.iter().cloned()).collect();
     let nodes = members.members.into_iter().map(from_member).collect();
@@ -386,6 +371,7 @@ fn from_members(members: Members, endpoint: &str) -> Overview {
         nodes,
         advice: members.advice,
         endpoint: endpoint.to_owned(),
+        backup_health: members.backup_health,
         config_check: members.config_check,
     }
 }

@@ -47,11 +47,11 @@ pub use keep_alive::KeepAlive;
 pub use kv::{Condition, Consistency, DeleteOptions, Found, GetOptions, PutOptions, new_idempotency_key};
 #[doc(inline)]
 pub use kvorum_api::{
-    Advice, AlarmsResponse as Alarms, ArchivePoint, ArchiveWindow, ArchiverStatus,
-    BackupStatus as ArchiveStatus, BatchResponse, CanResponse as PermissionCheck, ClusterStatus as Members,
-    CompactResponse as Compacted, CompareOperator as Relation, ConfigCheck, CountResponse as Count,
-    DeleteResponse as Deleted, DisarmResponse as Disarmed, DiskUsage, ErrorCode, LeaseTtlResponse as Lease,
-    LeasesResponse as Leases, LogPosition as LogId, LogoutResponse as Logout,
+    Advice, AlarmsResponse as Alarms, ArchiveInspection, ArchivePoint, ArchiveWindow, ArchiverStatus,
+    BackupHealth, BackupStatus as ArchiveStatus, BatchResponse, CanResponse as PermissionCheck,
+    ClusterStatus as Members, CompactResponse as Compacted, CompareOperator as Relation, ConfigCheck,
+    CountResponse as Count, DeleteResponse as Deleted, DisarmResponse as Disarmed, DiskUsage, ErrorCode,
+    LeaseTtlResponse as Lease, LeasesResponse as Leases, LogPosition as LogId, LogoutResponse as Logout,
     MemberBackupError as BackupError, MemberRole, MemberStatus as Member, Mismatch, NodeRole,
     PutResponse as Written, RaisedAlarm as Alarm, RevokeResponse as Revoked, SecurityWarning, SettingValue,
     Severity, SnapshotInfo as Snapshot, SortTarget as SortBy, Status as NodeStatus, TestRestore,

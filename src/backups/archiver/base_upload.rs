@@ -1,18 +1,19 @@
 //! Uploads base backups to the archive, concurrently with log shipping, and prunes old ones.
 //!
-//! A base backup is taken when the last one is old, or when the log does not continue from the end of the
-//! archive. In the second case it starts a new chain. Meanwhile another leader that has retained more log may
+//! A base backup is taken when the last one is old, as a repair, or when the log does not continue from the end of the
+//! archive. In the last case it starts a new chain. Meanwhile another leader that has retained more log may
 //! extend the old chain, and a base backup must never appear in the middle of a segment. So the first backup
 //! of a chain is uploaded but left pending, and is completed only by a leader that still cannot extend the
 //! old chain.
 
 use std::time::{Duration, Instant};
 
-use kvorum_archive::{Archive, ChainEnd, Position, Pruned, StoredObject};
+use kvorum_archive::{Archive, ChainEnd, Finding, Position, Pruned, StoredObject};
 use kvorum_core::error::StorageError;
 use tokio::task::JoinHandle;
 
 use super::Archiver;
+use super::audit::Audit;
 use super::base_backup::{self, Uploaded};
 use super::error::{ArchiverError, Retry};
 use super::log_shipping::{Chain, ChainTail, DAY_MS};
@@ -48,7 +49,9 @@ impl Archiver {
         match &self.chain {
             Chain::Unknown => false,
             Chain::Broken => true,
-            Chain::Intact(tail) => tail.needs_base_backup(unix_ms()),
+            Chain::Intact(tail) => {
+                tail.needs_base_backup(unix_ms()) || (self.audit.is_repair_due && tail.has_entries())
+            }
         }
     }
 
@@ -70,6 +73,10 @@ impl Archiver {
         if at.index != base_backup.hash_point.next_index {
             return Ok(());
         }
+        if self.audit.damaged_since.is_some() {
+            archive.record_finding(Finding::Repair(at)).await?;
+        }
+
         let task = tasks::spawn(base_backup::upload(base_backup, archive.clone(), at, begins_chain));
         let timeline = archive.cluster_id().to_owned();
         self.base_upload = Some(BaseUpload { at, timeline, log_bytes, started: Instant::now(), task });
@@ -121,7 +128,7 @@ impl Archiver {
         }
     }
 
-    /// Makes the uploaded `base` the chain's latest base backup, and a prune due. `log_bytes` of log lie between the
+    /// Makes the uploaded `base` the chain's latest base backup, and a prune and an inspection due. `log_bytes` of log lie between the
     /// previous base backup and this one.
     fn adopt_base(&mut self, base: StoredObject, log_bytes: u64, begins_chain: bool) {
         let at = base.begin;
@@ -138,6 +145,7 @@ impl Archiver {
             Chain::Unknown | Chain::Broken | Chain::Intact(_) => {}
         }
         self.prune_retry.not_before = None;
+        self.audit = Audit::default();
     }
 
     /// Deletes objects past their retention, if that is due. This must not depend on a successful upload,

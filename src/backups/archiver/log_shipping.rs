@@ -24,7 +24,7 @@ use crate::backups::revision_times::{RevisionTimes, unix_ms};
 use crate::store::HashPoint;
 
 /// How often an idle cluster writes a segment to record that nothing has changed.
-const IDLE_SEGMENT_INTERVAL: Duration = Duration::from_secs(60);
+pub(super) const IDLE_SEGMENT_INTERVAL: Duration = Duration::from_secs(60);
 /// A base backup is due after a day, or once the log since the last one exceeds both `LOG_TO_BASE_RATIO`
 /// times its size and `MIN_LOG_BYTES`, because a restore has to replay all of that log.
 pub(super) const DAY_MS: u64 = 24 * 3_600 * 1_000;
@@ -86,7 +86,7 @@ impl ChainTail {
     }
 
     /// Returns whether any log entry has been shipped since the latest base backup.
-    fn has_entries(&self) -> bool {
+    pub(super) fn has_entries(&self) -> bool {
         self.end.position.index > self.base.begin.index
     }
 

@@ -5,6 +5,8 @@
 //! permissions do not interfere. Followers poll the archive's progress, because every node retains unarchived
 //! log entries for as long as it can afford to (`maintenance/snapshots.rs`).
 //!
+//! The leader also inspects what it has written, and repairs damage with a new base backup ([`audit`]).
+//!
 //! A node that led until its shutdown ships once more, because it may be the last to stop.
 //!
 //! The archiver never blocks a running node. It runs on its own low-priority thread, and a failing, full or slow
@@ -20,6 +22,7 @@
 
 pub(super) mod worker;
 
+mod audit;
 mod base_backup;
 mod base_upload;
 mod error;
@@ -36,6 +39,7 @@ use kvorum_config::ArchiveConfig;
 use kvorum_core::NodeId;
 use tokio::sync::watch;
 
+use self::audit::Audit;
 use self::base_upload::BaseUpload;
 use self::error::{ArchiverError, Retry};
 use self::log_shipping::Chain;
@@ -89,6 +93,7 @@ struct Archiver {
     base_upload: Option<BaseUpload>,
     base_retry: Retry,
     prune_retry: Retry,
+    audit: Audit,
     /// Retry state of the probe that checks write, read and delete access to the target; `None` once it has
     /// succeeded.
     probe_retry: Option<Retry>,
@@ -115,6 +120,7 @@ impl Archiver {
             base_upload: None,
             base_retry: Retry::default(),
             prune_retry: Retry::default(),
+            audit: Audit::default(),
             probe_retry: Some(Retry::default()),
             leader_term: None,
             known_dir_id: None,
@@ -130,4 +136,4 @@ impl Archiver {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -4,13 +4,13 @@
 
 use std::time::{Duration, Instant};
 
-use kvorum_archive::Position;
+use kvorum_archive::{Archive, ArchiveError, Finding, Inspection, Position, TestRestoreRecord};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::POLL_INTERVAL;
 use crate::deadline::millis;
-use kvorum_api::ArchiverStatus;
+use kvorum_api::{ArchiveInspection, ArchiverStatus};
 
 /// How long one attempt may run without progress before the archiver counts as stalled.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -50,6 +50,12 @@ pub(crate) struct ArchiveMetrics {
     pub(crate) failures_total: u64,
     /// Size of the latest base backup in bytes; zero until known.
     pub(crate) base_bytes: u64,
+    /// The last inspection of the archive, and when it began.
+    pub(crate) inspection: Option<(Instant, Inspection)>,
+    /// The last completed test restore that this node knows of.
+    pub(crate) last_test_restore: Option<TestRestoreRecord>,
+    /// Why this node could not start a test restore, or record its result.
+    pub(crate) test_error: Option<String>,
     /// The state reported to other members.
     pub(super) health: Health,
 }
@@ -58,9 +64,12 @@ pub(crate) struct ArchiveMetrics {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Health {
     pub(super) resolved_target: Option<String>,
+    pub(super) interval: Duration,
     /// Why the last attempt archived nothing. Unlike `last_error`, it omits problems that do not stop log
     /// shipping.
     pub(super) error: Option<String>,
+    /// Why the last base backup or prune failed, if log shipping goes on.
+    pub(super) maintenance_error: Option<String>,
     /// When the running attempt began or last made progress; `None` between attempts.
     pub(super) busy_since: Option<Instant>,
     /// When the cluster's archive was first seen.
@@ -84,13 +93,34 @@ impl ArchiveMetrics {
         self.health.missing = None;
     }
 
+    /// Records a completed test restore, unless a later one is known.
+    pub(crate) fn record_test_restore(&mut self, record: TestRestoreRecord) {
+        if self.last_test_restore.as_ref().is_none_or(|known| known.finished_ms <= record.finished_ms) {
+            self.last_test_restore = Some(record);
+        }
+    }
+
     /// Returns the archiver's state at `now_ms` of Unix time.
     pub(crate) fn status(&self, now_ms: u64) -> ArchiverStatus {
-        let Health { resolved_target, error, busy_since, found, missing, started, created } =
-            self.health.clone();
+        let Health {
+            resolved_target,
+            interval,
+            error,
+            maintenance_error,
+            busy_since,
+            found,
+            missing,
+            started,
+            created,
+        } = self.health.clone();
         let stalled = busy_since.map(|since| since.elapsed()).filter(|time| *time > STALL_TIMEOUT);
         let stalled = stalled.map(|time| format!("no progress for {} s; check the target", time.as_secs()));
         let age = |since: Instant| millis(since.elapsed());
+        let inspection = self.inspection.as_ref().map(|(began, found)| ArchiveInspection {
+            ms_ago: age(*began),
+            oldest_base_ms: found.oldest_base.map(|base| base.time_ms),
+            damage: found.damage.clone(),
+        });
         ArchiverStatus {
             resolved_target,
             error: error.or(stalled),
@@ -100,6 +130,11 @@ impl ArchiveMetrics {
             missing_ms_ago: missing.map(age),
             started_ms_ago: started.map(age),
             created_ms_ago: created.map(age),
+            interval_ms: millis(interval),
+            maintenance_error,
+            inspection,
+            last_test_restore: self.last_test_restore.as_ref().and_then(TestRestoreRecord::completed),
+            test_error: self.test_error.clone(),
         }
     }
 
@@ -122,8 +157,43 @@ impl Progress {
     }
 
     /// Updates the metrics.
-    pub(super) fn update(&self, change: impl FnOnce(&mut ArchiveMetrics)) {
+    pub(in crate::backups) fn update(&self, change: impl FnOnce(&mut ArchiveMetrics)) {
         change(&mut self.metrics.lock());
+    }
+
+    /// Inspects `archive`, reads its last test restore, and records both for the verdict.
+    ///
+    /// # Errors
+    /// [`ArchiveError::Store`] if the target cannot be used.
+    pub(in crate::backups) async fn inspect(&self, archive: &Archive) -> Result<Inspection, ArchiveError> {
+        let began = Instant::now();
+        let ArchiveMetrics { archived, timeline, .. } = self.metrics();
+        let known_end = archived.filter(|_| timeline.as_deref() == Some(archive.cluster_id()));
+        let inspection = archive.inspect(known_end).await?;
+        // The node that is to run the next test reports a record that cannot be read.
+        let last_test_restore = archive.last_test_restore().await.ok().flatten();
+
+        self.update(|metrics| {
+            if let Some(record) = last_test_restore {
+                metrics.record_test_restore(record);
+            }
+            let previous = metrics.inspection.as_ref();
+            if previous.is_some_and(|(previous_began, _)| *previous_began > began) {
+                return;
+            }
+            if let (Some(damage), None) =
+                (&inspection.damage, previous.and_then(|(_, it)| it.damage.as_ref()))
+            {
+                tracing::warn!(code = "backup_damaged", damage, "the archive is damaged");
+            }
+            metrics.inspection = Some((began, inspection.clone()));
+        });
+
+        // The next inspection reads another segment.
+        if let Some(begin) = inspection.corrupt_segment {
+            archive.record_finding(Finding::BadSegment(begin)).await?;
+        }
+        Ok(inspection)
     }
 }
 

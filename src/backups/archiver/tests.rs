@@ -1,5 +1,7 @@
 //! Archiver tests: one with the real background thread, the others stepped manually.
 
+mod repair;
+
 use std::fs;
 use std::path::Path;
 
@@ -78,6 +80,14 @@ impl<'a> ManualArchiver<'a> {
         });
     }
 
+    /// Ships `count` writes, each in its own segment.
+    fn ship_writes(&mut self, count: usize) {
+        for number in 0..count {
+            write(self.node, &number.to_string());
+            self.step().unwrap();
+        }
+    }
+
     fn bases(&self) -> usize {
         self.node.run(self.timeline().bases()).unwrap().len()
     }
@@ -92,6 +102,16 @@ impl<'a> ManualArchiver<'a> {
         self.archiver.publish_errors(None);
         self.node.replica.service.backups.archiver.metrics().blocking_error
     }
+}
+
+/// Archives writes of `node` in `target`, as two base backups with several segments after each. Returns the settings.
+pub(in crate::backups) fn archive_two_days(node: &Node, target: &Path) -> ArchiveConfig {
+    let mut manual = ManualArchiver::new(node, target, node);
+    manual.step_until_bases(1);
+    manual.ship_writes(3);
+    manual.take_daily_base();
+    manual.ship_writes(3);
+    options(target)
 }
 
 /// Verifies each link of the chain after the latest base backup, and returns the segment headers.
@@ -373,7 +393,7 @@ fn clusters_with_same_id_use_separate_timelines() {
 }
 
 /// Copies a directory recursively.
-fn copy_dir(from: &Path, to: &Path) {
+pub(in crate::backups) fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir(to).unwrap();
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
         let to = to.join(entry.file_name());

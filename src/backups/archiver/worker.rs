@@ -8,6 +8,7 @@ use openraft::ServerState;
 use tokio::runtime::Builder;
 use tokio::sync::watch;
 
+use super::audit::Audit;
 use super::error::{ArchiverError, Retry};
 use super::log_shipping::{Chain, ChainTail};
 use super::progress::ArchiveMetrics;
@@ -27,6 +28,7 @@ pub(crate) fn start(state: ArchiverState) {
     // If the thread does not start, or hangs while it opens the target, the archiver is reported as stalled.
     let now = Some(Instant::now());
     state.progress.update(|metrics| {
+        metrics.health.interval = state.options.interval;
         metrics.health.started = now;
         metrics.health.busy_since = now;
     });
@@ -183,9 +185,10 @@ impl Archiver {
     pub(super) async fn follow(&mut self, archive: &Archive) -> Option<Result<(), ArchiverError>> {
         self.chain = Chain::Unknown;
         self.abort_base_backup().await;
-        // Base backups and pruning are no longer this node's job.
+        // Base backups, pruning and audits are no longer this node's job.
         self.base_retry.failure = None;
         self.prune_retry = Retry::default();
+        self.audit = Audit::default();
         // A failure is reported to all members, so retry on every iteration.
         if !self.is_failing && self.last_poll.is_some_and(|at| at.elapsed() < POLL_INTERVAL) {
             return None;
@@ -271,6 +274,7 @@ impl Archiver {
         let deferred = self.base_retry.failure.as_ref().or(self.prune_retry.failure.as_ref());
         let failure = failure.or_else(|| deferred.or(blocking_error).cloned());
         self.state.progress.update(|metrics| {
+            metrics.health.maintenance_error = deferred.filter(|_| metrics.health.error.is_none()).cloned();
             (metrics.last_error, metrics.blocking_error) = (failure, blocking_error.cloned());
         });
     }
@@ -328,7 +332,7 @@ impl Archiver {
                 }
             });
         }
-        Ok(())
+        self.audit(archive).await
     }
 
     /// Records in the archive which cluster this one replaces. A restore of the latest state then picks this

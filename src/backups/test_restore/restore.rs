@@ -16,7 +16,7 @@ use std::task::Poll;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kvorum_archive::{Archive, ArchiveError};
+use kvorum_archive::{Archive, ArchiveError, Finding};
 use kvorum_core::error::StorageError;
 use kvorum_mvcc::{EngineOptions, ScanBudget, Store};
 use tokio::runtime::Builder;
@@ -29,7 +29,7 @@ use crate::store::apply::{load_auth_store, with_auth_hash};
 use crate::store::data_dir::{create_dir, remove_test_restore, test_restore_dir};
 use crate::store::generation::initial_store_dir;
 use crate::store::repair::verify_state::{count_keys, verify_state};
-use crate::store::replay::{ReplayError, Replayed, Until, replay};
+use crate::store::replay::{Object, ReplayError, Replayed, Until, replay};
 use crate::store::{DiskSpace, Level};
 
 /// Engine memory sizes, small compared with the node's own.
@@ -67,13 +67,43 @@ pub(super) struct Verified {
     pub(super) keys: u64,
 }
 
-type Outcome = Result<Verified, String>;
+/// Why a test restore failed.
+#[derive(Debug)]
+pub(super) struct Failed {
+    pub(super) reason: String,
+    /// The object that is to blame, if one is.
+    pub(super) finding: Option<Finding>,
+}
+
+impl Failed {
+    /// Returns a failure for which no object is to blame.
+    pub(super) fn because(reason: impl Display) -> Self {
+        Self { reason: reason.to_string(), finding: None }
+    }
+}
+
+impl From<ReplayError> for Failed {
+    fn from(error: ReplayError) -> Self {
+        // A replay also blames the object next to a lost segment, and then names the position before the loss.
+        let finding = if let ReplayError::BadObject { object, intact_until, .. } = error {
+            match object {
+                Object::Base(begin) => intact_until.is_none().then_some(Finding::BadBase(begin)),
+                Object::Segment(begin) => (intact_until == Some(begin)).then_some(Finding::BadSegment(begin)),
+            }
+        } else {
+            None
+        };
+        Self { reason: error.to_string(), finding }
+    }
+}
+
+type Outcome = Result<Verified, Failed>;
 
 impl RestoreJob {
     /// Runs the restore and removes the result.
     ///
     /// # Errors
-    /// A message that says why the restore failed, naming the offending object.
+    /// Why the restore failed, naming the offending object.
     ///
     /// # Cancel safety
     /// If the future is dropped, the thread exits promptly and removes its files.
@@ -82,8 +112,8 @@ impl RestoreJob {
         let thread = thread::Builder::new().name("kvorum-check".to_owned());
         thread
             .spawn(move || self.run(result_tx))
-            .map_err(|error| format!("failed to spawn the test restore thread: {error}"))?;
-        let panicked = |_| Err("the test restore thread panicked; see the node's log".to_owned());
+            .map_err(|error| Failed::because(format!("failed to spawn the test restore thread: {error}")))?;
+        let panicked = |_| Err(Failed::because("the test restore thread panicked; see the node's log"));
         outcome.await.unwrap_or_else(panicked)
     }
 
@@ -95,15 +125,15 @@ impl RestoreJob {
 
     fn restore_and_verify(&self, result_tx: &mut oneshot::Sender<Outcome>) -> Outcome {
         let scratch = Scratch(&self.data_dir);
-        let store = scratch.recreate().map_err(text)?;
+        let store = scratch.recreate().map_err(Failed::because)?;
 
         // Replay the archive, but give way to a filling disk or a shutdown.
-        let runtime = Builder::new_current_thread().enable_all().build().map_err(text)?;
+        let runtime = Builder::new_current_thread().enable_all().build().map_err(Failed::because)?;
         let replayed = runtime.block_on(async {
             tokio::select! {
                 replayed = throttled(self.replay(&scratch, &store)) => replayed,
-                () = self.wait_for_low_disk() => Err(LOW_DISK.to_owned()),
-                () = result_tx.closed() => Err("the node is shutting down".to_owned()),
+                () = self.wait_for_low_disk() => Err(Failed::because(LOW_DISK)),
+                () = result_tx.closed() => Err(Failed::because("the node is shutting down")),
             }
         })?;
         // Dropping the runtime waits for tasks that still use the directory.
@@ -117,28 +147,28 @@ impl RestoreJob {
             !result_tx.is_closed() && !is_space_short.get()
         };
         let verified = verify_and_count(&store, &self.space, &replayed, &should_continue);
-        let keys =
-            verified.map_err(|reason| if is_space_short.get() { LOW_DISK.to_owned() } else { reason })?;
+        let keys = verified
+            .map_err(|reason| Failed::because(if is_space_short.get() { LOW_DISK } else { &reason }))?;
         Ok(Verified { replayed, keys })
     }
 
-    async fn replay(&self, scratch: &Scratch<'_>, store: &Path) -> Result<Replayed, String> {
+    async fn replay(&self, scratch: &Scratch<'_>, store: &Path) -> Result<Replayed, Failed> {
         let mut attempt = 1;
         loop {
-            let archive = self.source.open().await.map_err(text)?;
-            let outcome = match self.check_for_gaps(&archive).await {
-                Ok(()) => replay(&archive, Until::Newest, store, &OPTIONS).await,
-                Err(error) => Err(error.into()),
+            let archive = self.source.open().await.map_err(Failed::because)?;
+            let outcome = match replay(&archive, Until::Newest, store, &OPTIONS).await {
+                Ok(replayed) => self.check_for_gaps(&archive).await.map(|()| replayed).map_err(Into::into),
+                Err(error) => Err(error),
             };
             match outcome {
                 Err(ReplayError::Archive(error @ ArchiveError::Store { .. })) if attempt < MAX_ATTEMPTS => {
                     tracing::info!(%error, "archive unavailable; restarting the test restore");
                 }
-                outcome => return outcome.map_err(text),
+                outcome => return Ok(outcome?),
             }
             attempt += 1;
             tokio::time::sleep(RETRY_BACKOFF).await;
-            scratch.recreate().map_err(text)?;
+            scratch.recreate().map_err(Failed::because)?;
         }
     }
 
@@ -146,7 +176,11 @@ impl RestoreJob {
     /// operator may want earlier points, so this covers everything since the previous test.
     async fn check_for_gaps(&self, archive: &Archive) -> Result<(), ArchiveError> {
         let since = unix_ms().saturating_sub(millis(self.source.config.check_interval).saturating_mul(2));
-        let bases = archive.authenticated_bases().await?;
+        let mut bases = archive.authenticated_bases().await?;
+
+        // Damage that was found earlier has been reported, and shows as a gap.
+        let last_finding = archive.findings().await?.into_iter().map(Finding::position).max();
+        bases.retain(|base| Some(base.begin) >= last_finding);
         let from = bases.iter().rfind(|base| base.begin.time_ms <= since).or(bases.first());
         match from {
             Some(from) => archive.verify_chain(&from.begin).await,

@@ -1,5 +1,7 @@
 //! Test restores of a running node's archive, both intact and corrupt.
 
+mod damage;
+
 use std::fs;
 use std::path::Path;
 use std::thread;
@@ -36,9 +38,9 @@ fn tested(node: &Node, is_wanted: impl Fn(&TestRestoreRecord) -> bool) -> TestRe
     tester.job.data_dir = scratch.path().to_owned();
     let until = Instant::now() + Duration::from_secs(60);
     loop {
-        let has_begun = node.run(tester.test()).unwrap();
+        node.run(tester.test()).unwrap();
         assert_eq!(fs::read_dir(scratch.path()).unwrap().count(), 0, "the test restore leaves no files");
-        let check = tester.catalog_cache.latest().last_test_restore.filter(|_| has_begun);
+        let check = tester.progress.metrics().last_test_restore;
         if let Some(check) = check.clone().filter(&is_wanted) {
             return check;
         }
@@ -98,7 +100,7 @@ fn test_restore_reports_insufficient_disk_space() {
     let dir = tempfile::tempdir().unwrap();
     let node = archived(dir.path());
     let tester = Tester::new(&node.replica.service.backups).unwrap();
-    let error = node.run(tester.restore(u64::MAX / 2)).unwrap_err();
+    let error = node.run(tester.restore(u64::MAX / 2)).unwrap_err().reason;
     assert!(error.starts_with("node 1 has too little disk space"), "{error}");
 }
 

@@ -4,6 +4,7 @@ use kvorum_config::RequestClass;
 use kvorum_core::auth::Request;
 use kvorum_core::error::Error;
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
 
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use crate::backups::backup::Backup;
 use crate::backups::etcd_export::EtcdExport;
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
-use crate::service::status::Round;
-use kvorum_api::{BackupStatus, ErrorCode};
+use crate::openraft_network::transport::Purpose;
+use kvorum_api::{BackupStatus, BackupVerdict, ErrorCode};
 
 /// Permit to take one backup.
 pub struct BackupPermit {
@@ -50,7 +51,7 @@ impl Caller {
         Ok(())
     }
 
-    /// Returns the state of the archive as this node sees it, and whether the cluster is archiving.
+    /// Returns the state of the archive as this node sees it, and the verdict on it.
     ///
     /// # Errors
     /// [`Error::Auth`] if the caller lacks permission, and [`Error::Overloaded`] if no permit is available.
@@ -58,28 +59,37 @@ impl Caller {
     pub async fn backup_status(&self) -> Result<BackupStatus, Error> {
         let principal = self.authorize(Request::ClusterInfo).await?;
 
-        // Query the archive and the members concurrently.
+        // Wait only half the timeout for the archive, to respond even if the target does not.
         let service = &self.service;
-        let checking = async {
+        let deadline = Instant::now() + self.timeout() / 2;
+        let querying = async {
             let _permit = self.admit(RequestClass::Administration, &principal)?;
-            let round = service.check_config().await;
+            let mut statuses = service.members.peers.fetch_statuses(Purpose::Forward).await;
             // One slow response from the leader must not be reported as an outage.
-            Ok::<_, Error>(if round.leader.is_some() { round } else { service.check_config().await })
+            if service.compare(&mut statuses).leader.is_none() {
+                statuses = service.members.peers.fetch_statuses(Purpose::Forward).await;
+            }
+            Ok::<_, Error>(statuses)
         };
-        let (mut status, round) = tokio::join!(service.backups.backup_status(self.timeout()), checking);
-        let Round { check, leader, .. } = round?;
+        let ((), statuses) = tokio::join!(service.backups.refresh_listing(deadline), querying);
+        let mut statuses = statuses?;
 
-        // Also on a node without `archive_url`: it cannot know how the unreachable members are configured.
-        let no_leader = leader.is_none().then(|| {
-            let id = service.node.id();
-            let caveat =
-                if status.target.is_none() { " or learn whether other nodes have archive_url" } else { "" };
-            format!("only the leader archives, and node {id} cannot reach one{caveat}; see `kvorum status`")
-        });
-        let fault = check.backup_errors.first().map(|it| format!("node {}: {}", it.node_id, it.message));
+        // A new listing is this node's inspection too, so compare the members again after it.
+        service.backups.reconcile_listing(&service.compare(&mut statuses).archive, deadline).await;
+        let mut round = service.compare(&mut statuses);
+        let mut status = service.backups.backup_status(&round.archive);
+
+        // A healthy status always shows what can be restored.
+        round.archive.has_base &= !status.windows.is_empty();
+        let BackupVerdict { health, advice } = round.verdict();
+        status.health = health;
+        status.advice = advice;
+
+        let fault =
+            round.check.backup_errors.first().map(|it| format!("node {}: {}", it.node_id, it.message));
         status.blocking_error = status.blocking_error.or(fault);
-        status.stopped = check.backup_stopped.or(no_leader);
-        status.mismatches = check.mismatches;
+        status.stopped = round.archive.stopped;
+        status.mismatches = round.check.mismatches;
         Ok(status)
     }
 

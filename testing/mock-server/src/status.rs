@@ -13,7 +13,10 @@ pub fn complete_status(mut body: Value) -> Value {
                 *status = complete_status(status.take());
             }
         }
-        fill(&mut body, json!({ "advice": [], "mismatches": [], "backup_errors": [] }));
+        fill(
+            &mut body,
+            json!({ "advice": [], "backup_health": "disabled", "mismatches": [], "backup_errors": [] }),
+        );
     } else if body.get("node_id").and(body.get("role")).is_some() {
         let defaults = json!({
             "version": "0.1.0", "feature_level": 0, "max_feature_level": 0, "auto_finalize": false, "addr": "",

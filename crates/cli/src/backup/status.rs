@@ -6,20 +6,18 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use kvorum_archive::{Archive, ArchiveError, Key, Position, Target, TestRestoreRecord, Window};
-use kvorum_client::{ArchivePoint, ArchiveStatus, ArchiveWindow, Error, Mismatch, TestRestore};
+use kvorum_api::{ArchiveState, BackupVerdict, judge_archive};
+use kvorum_archive::{Archive, ArchiveError, Key, Target};
+use kvorum_client::{Advice, ArchiveStatus, BackupHealth, Error, Severity, TestRestore};
 use serde_json::json;
 
 use super::{BACKUP_ERROR, finish};
 use crate::args::ClientArgs;
 use crate::failure::{Exit, Failure};
+use crate::history::ReusableOptions;
 use crate::output::{Io, human_size, pluralize};
+use crate::status::Placeholders;
 use crate::time_spec::{format_elapsed, format_time, now_ms, parse_time};
-
-/// Maximum acceptable archive lag.
-const MAX_LAG_MS: u64 = 5 * 60_000;
-/// Maximum acceptable age of the last daily test restore.
-const MAX_TEST_RESTORE_AGE_MS: u64 = 2 * 86_400_000;
 
 /// Arguments of `backup status`.
 #[derive(Debug, Args)]
@@ -34,41 +32,64 @@ pub struct StatusArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_time, requires = "key_file")]
     unencrypted_until: Option<u64>,
     #[command(flatten)]
+    repeated: ReusableOptions,
+    #[command(flatten)]
     pub(super) client: ClientArgs,
 }
 
 pub(super) async fn status(args: &StatusArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     // Without an archive to read directly, ask the running cluster about its own.
-    let Some(from) = &args.from else {
-        let status = args.client.client()?.archive_status().await.map_err(request_error)?;
-        print_statuses(std::slice::from_ref(&status), &json!(status), io)?;
-        for other in status.mismatches.iter().filter(|mismatch| !affects_backup(mismatch)) {
-            if !io.is_json() {
-                io.line(&format!("warning: {}", other.message))?;
-            }
-        }
-
-        let problems = problems(&status, now_ms());
-        if problems.is_empty() && status.target.is_none() {
-            io.out.flush()?;
-            return Err(Failure::new(
-                Exit::NotFound,
-                "no_archive",
-                "nothing can be restored without an archive",
-            ));
-        }
-        return finish(&problems, io);
-    };
+    let Some(from) = &args.from else { return status_of_cluster(args, io).await };
 
     let found = read(&open(from, args.key_file.as_deref(), args.unencrypted_until)?).await?;
     print_statuses(&found, &json!({ "clusters": found }), io)?;
 
-    // Ignore lag: the archive of a cluster without nodes is expected to be stale.
-    let mut problems: Vec<_> = found.iter().filter_map(restore_problem).collect();
-    if problems.is_empty() && found.iter().all(|status| status.windows.is_empty()) {
-        problems.push(empty_archive());
+    // An empty archive matters only if there is no other.
+    let is_failing = |status: &&ArchiveStatus| status.health == BackupHealth::Failing;
+    let has_healthy = found.iter().any(|status| status.health == BackupHealth::Healthy);
+    let mut problems = Vec::new();
+    for status in found.iter().filter(|status| is_failing(status) || !has_healthy) {
+        let cluster = status.cluster_id.as_deref().unwrap_or_default();
+        let reasons = status.advice.iter();
+        problems.extend(
+            reasons.map(|it| Failure::failed(it.code.as_str(), format!("cluster {cluster}: {}", it.message))),
+        );
     }
     finish(&problems, io)
+}
+
+/// Prints a node's status of the archive, and fails unless its verdict is healthy.
+async fn status_of_cluster(args: &StatusArgs, io: &mut Io<'_>) -> Result<(), Failure> {
+    let client = args.client.client()?;
+    let mut status = client.archive_status().await.map_err(request_error)?;
+    if status.health == BackupHealth::Unknown {
+        status.advice.push(Advice::unknown_verdict());
+    }
+    print_statuses(std::slice::from_ref(&status), &json!(status), io)?;
+
+    // Warnings are the reasons for a verdict only if nothing worse is known.
+    let is_reason = |advice: &&Advice| match status.health {
+        BackupHealth::Healthy | BackupHealth::Disabled => false,
+        BackupHealth::Failing => advice.severity != Severity::Warning,
+        BackupHealth::Pending | BackupHealth::Unknown | _ => true,
+    };
+    let (reasons, warnings): (Vec<_>, Vec<_>) = status.advice.iter().partition(is_reason);
+    if !io.is_json() {
+        warnings.iter().try_for_each(|advice| io.line(&format!("warning: {}", advice.message)))?;
+    }
+    if status.health == BackupHealth::Disabled {
+        io.out.flush()?;
+        return Err(Failure::new(Exit::NotFound, "no_archive", "nothing can be restored without an archive"));
+    }
+
+    let cluster = args.repeated.with_cluster(&args.client.connection, &client).text();
+    let placeholders = Placeholders { cluster: &cluster, ..Placeholders::default() };
+    let to_failure = |advice: &Advice| {
+        let steps = placeholders.steps(advice);
+        let hint: Vec<_> = steps.lines().map(|line| line.trim_start_matches("# ")).collect();
+        Failure::failed(advice.code.as_str(), advice.message.as_str()).hint(hint.join("; "))
+    };
+    finish(&reasons.into_iter().map(to_failure).collect::<Vec<_>>(), io)
 }
 
 /// Converts a request error, suggesting `--from` if no node is reachable.
@@ -98,7 +119,7 @@ fn print_statuses(found: &[ArchiveStatus], json: &serde_json::Value, io: &mut Io
 /// Formats the status of one archive as text.
 fn text(status: &ArchiveStatus) -> Vec<String> {
     let Some(target) = &status.target else {
-        if status.stopped.is_some() || status.mismatches.iter().any(affects_backup) {
+        if status.health != BackupHealth::Disabled {
             return vec![
                 "this node has no archive_url; query another node for what can be restored".to_owned(),
             ];
@@ -126,7 +147,7 @@ fn text(status: &ArchiveStatus) -> Vec<String> {
 
 /// Formats the restorable time ranges, and the gaps between them.
 fn restorable(status: &ArchiveStatus) -> Vec<String> {
-    let Some(newest) = status.windows.last() else { return vec!["restorable: nothing yet".to_owned()] };
+    let Some(newest) = status.windows.last() else { return vec!["restorable: nothing".to_owned()] };
     // The state may have been unchanged since the last entry.
     let end = format_time(status.latest_restorable_ms.unwrap_or_default().max(newest.to.time_ms));
     let age = status.lag_ms.map_or_else(String::new, |lag| format!(" ({} ago)", format_elapsed(lag)));
@@ -155,75 +176,6 @@ fn format_test_restore(check: &TestRestore) -> String {
     }
     let revision = restored.map_or_else(String::new, |point| format!("revision {}, ", point.revision));
     format!("{finished}, succeeded: {revision}{}, from {}", pluralize(*keys, "key"), human_size(*bytes))
-}
-
-fn affects_backup(mismatch: &Mismatch) -> bool {
-    mismatch.setting.starts_with("archive_")
-}
-
-/// Returns the reasons why an active archive cannot be relied on.
-fn problems(status: &ArchiveStatus, now_ms: u64) -> Vec<Failure> {
-    let mut problems = Vec::new();
-    if let Some(reason) = &status.stopped {
-        problems.push(Failure::failed("backup_stopped", format!("continuous backup has stopped: {reason}")));
-    }
-    for Mismatch { message, advice, .. } in status.mismatches.iter().filter(|it| affects_backup(it)) {
-        problems.push(Failure::failed("config_mismatch", message.as_str()).hint(advice.as_str()));
-    }
-    if let Some(blocking_error) = &status.blocking_error {
-        problems.push(Failure::failed("backup_needs_attention", blocking_error.as_str()));
-    }
-
-    // A lagging archive lacks the latest writes. An error that the node reports is the best hint at the cause.
-    if let Some(lag) = status.lag_ms.filter(|lag| *lag > MAX_LAG_MS) {
-        let message = match status.latest_restorable_ms {
-            Some(_) => format!("the archive is lagging: it ends {} ago", format_elapsed(lag)),
-            None => format!("nothing has been archived for {}", format_elapsed(lag)),
-        };
-        let hint = "see the leader's log for details; `kvorum status` shows which node that is";
-        let hint = status.last_error.as_deref().or(status.stopped.as_deref()).unwrap_or(hint);
-        problems.push(Failure::failed("backup_late", message).hint(hint));
-    }
-
-    // Only a recent, successful test restore shows that the archive is usable.
-    let age = status.last_test_restore.as_ref().map(|check| now_ms.saturating_sub(check.finished_ms));
-    match (restore_problem(status), age) {
-        (Some(failure), _) => problems.push(failure),
-        (None, Some(age)) if age > MAX_TEST_RESTORE_AGE_MS => {
-            let message = format!("the last test restore was {} ago", format_elapsed(age));
-            let hint = "a follower runs one every day; check the followers' logs";
-            problems.push(Failure::failed("backup_unverified", message).hint(hint));
-        }
-        (None, Some(_) | None) => {}
-    }
-
-    // An empty archive is reported only if no other problem may explain it.
-    if problems.is_empty() && status.target.is_some() && status.windows.is_empty() {
-        problems
-            .push(empty_archive().hint("a new archive is restorable once its first base backup is complete"));
-    }
-    problems
-}
-
-fn empty_archive() -> Failure {
-    Failure::failed("backup_empty", "nothing can be restored from the archive")
-}
-
-/// Returns an error if the last test restore failed or the archive is unreadable.
-fn restore_problem(status: &ArchiveStatus) -> Option<Failure> {
-    let id = status.cluster_id.as_deref().unwrap_or_default();
-    let check = status.last_test_restore.as_ref().and_then(|check| check.error.as_ref());
-    if let Some(failure) = check {
-        let message = format!("the last test restore of cluster {id} failed: {failure}");
-        let hint = "take backups with `kvorum backup create` until this is fixed";
-        return Some(Failure::failed("backup_unverified", message).hint(hint));
-    }
-
-    let is_unreadable = status.windows.is_empty() && status.lag_ms.is_none();
-    if is_unreadable && let Some(failure) = &status.last_error {
-        return Some(Failure::failed(BACKUP_ERROR, failure.as_str()));
-    }
-    None
 }
 
 /// Opens an existing target.
@@ -274,36 +226,29 @@ async fn read_status(archive: &Archive, target: &str) -> ArchiveStatus {
     match archive.catalog().await {
         Err(error) => status.last_error = Some(error.to_string()),
         Ok(catalog) => {
-            status.windows = catalog.windows.iter().map(window).collect();
+            status.windows = catalog.windows.into_iter().map(Into::into).collect();
             status.latest_restorable_ms = status.windows.last().map(|window| window.to.time_ms);
             status.lag_ms = status.latest_restorable_ms.map(|last| now_ms().saturating_sub(last));
             (status.bases, status.segments, status.bytes) = (catalog.bases, catalog.segments, catalog.bytes);
         }
     }
+    let inspection = archive.inspect(None).await.map_err(|error| error.to_string());
+    let unreadable = status.last_error.clone().or_else(|| inspection.as_ref().err().cloned());
     match archive.last_test_restore().await {
-        Ok(check) => status.last_test_restore = check.and_then(test_restore),
+        Ok(check) => status.last_test_restore = check.and_then(|check| check.completed()),
         Err(error) => status.last_error = status.last_error.or_else(|| Some(error.to_string())),
     }
-    status
-}
 
-fn window(Window { from, to }: &Window) -> ArchiveWindow {
-    ArchiveWindow { from: archive_point(from), to: archive_point(to) }
-}
-
-fn archive_point(position: &Position) -> ArchivePoint {
-    ArchivePoint { revision: position.revision, time_ms: position.time_ms }
-}
-
-fn test_restore(check: TestRestoreRecord) -> Option<TestRestore> {
-    Some(TestRestore {
-        node_id: check.node_id,
-        finished_ms: check.finished_ms?,
-        restored: check.end.as_ref().map(archive_point),
-        keys: check.keys,
-        bytes: check.bytes,
-        error: check.error,
-    })
+    // The archive of a cluster without nodes is expected to be stale, so the state has neither a writer nor an age.
+    let BackupVerdict { health, advice } = judge_archive(&ArchiveState {
+        is_configured: true,
+        unreadable,
+        has_base: !status.windows.is_empty(),
+        damage: inspection.ok().and_then(|inspection| inspection.damage),
+        last_test_restore: status.last_test_restore.clone(),
+        ..ArchiveState::default()
+    });
+    ArchiveStatus { health, advice, ..status }
 }
 
 #[cfg(test)]

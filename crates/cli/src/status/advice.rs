@@ -13,9 +13,24 @@ pub(super) struct Advice {
     pub(super) steps: String,
 }
 
-/// Returns all advice for a cluster. `cluster` holds the connection options for the cluster, and `reachable_node`
-/// those for one reachable node.
-pub(super) fn for_cluster(overview: &Overview, cluster: &str, reachable_node: &str) -> Vec<Advice> {
+/// The options that take the place of `{cluster}`, `{target}` and `{node}` in the steps of a node's advice.
+#[derive(Default)]
+pub(crate) struct Placeholders<'a> {
+    pub(crate) cluster: &'a str,
+    pub(crate) target: &'a str,
+    pub(crate) node: &'a str,
+}
+
+impl Placeholders<'_> {
+    /// Returns the steps of `advice`, one per line.
+    pub(crate) fn steps(&self, advice: &kvorum_client::Advice) -> String {
+        let steps = advice.steps.join("\n");
+        steps.replace("{node}", self.node).replace("{target}", self.target).replace("{cluster}", self.cluster)
+    }
+}
+
+/// Returns all advice for a cluster.
+pub(super) fn for_cluster(overview: &Overview, placeholders: &Placeholders<'_>) -> Vec<Advice> {
     let unknown = overview.nodes.iter().filter(|node| node.id.is_none()).filter_map(|node| {
         let message = format!("{} is unreachable: {}", node.client_addr, node.error.as_ref()?);
         Some(Advice { style: BAD, message, steps: String::new() })
@@ -28,8 +43,11 @@ pub(super) fn for_cluster(overview: &Overview, cluster: &str, reachable_node: &s
             Severity::Warning => WARNING,
             _ => Style::new(),
         },
-        message: advice.message.clone(),
-        steps: advice.steps.join("\n").replace("{node}", reachable_node).replace("{cluster}", cluster),
+        message: match (advice.severity, advice.node_id) {
+            (Severity::Warning, None) => format!("warning: {}", advice.message),
+            _ => advice.message.clone(),
+        },
+        steps: placeholders.steps(advice),
     });
     unknown.chain(problems).chain(fault_tolerance(overview)).collect()
 }

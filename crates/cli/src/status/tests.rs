@@ -188,7 +188,8 @@ async fn security_warning_is_printed_once_and_does_not_fail() {
     let (exit, captured) = run(reply(&body), Step::Close, &["status"]).await;
     assert_eq!(exit, Exit::Done);
     let out = captured.out();
-    assert!(out.ends_with("\nwarning: nodes 1, 2 are unsecured: all may:\n  close it\n"), "{out}");
+    assert_eq!(out.matches("all may").count(), 1, "{out}");
+    assert!(out.contains("\nwarning: nodes 1, 2 are unsecured: all may\n  close it\n"), "{out}");
     let (_, captured) = run(reply(&body), Step::Close, &["status", "-o", "json"]).await;
     assert_eq!(serde_json::from_str::<Value>(captured.out()).unwrap()["nodes"][0]["security_warnings"], open);
 }
@@ -469,29 +470,49 @@ async fn terminal_shows_leader_green_and_dead_node_red() {
 }
 
 #[tokio::test]
-async fn mismatch_and_stopped_backup_are_reported_and_fail() {
+async fn advice_on_backups_and_settings_is_printed_and_decides_the_exit_code() {
+    for (code, severity, expected) in [
+        ("backup_stopped", "error", Exit::Failed),
+        ("backup_added_later", "error", Exit::Failed),
+        ("config_mismatch", "warning", Exit::Failed),
+        ("backup_empty", "warning", Exit::Done),
+    ] {
+        let mut body = complete_status(members(Some(1)));
+        let steps = ["# it matters\nkvorum fix {cluster}"];
+        body["advice"] = json!([{ "code": code, "severity": severity, "node_id": null, "message": "odd", "steps": steps }]);
+        let (exit, captured) = run(Step::reply(200, body.to_string()), Step::Close, &["status"]).await;
+        assert_eq!(exit, expected, "{code}");
+        assert!(
+            captured.out().contains("odd\n  # it matters\n  kvorum fix --endpoints"),
+            "{}",
+            captured.out()
+        );
+        assert_eq!(captured.err().contains(code), expected == Exit::Failed, "{}", captured.err());
+    }
+}
+
+#[tokio::test]
+async fn json_has_the_findings_on_backups_and_settings() {
     let mut body = members(Some(1));
+    body["backup_health"] = json!("failing");
     body["backup_stopped"] = json!("node 1 is the leader and has no archive_url");
     body["backup_errors"] = json!([{ "node_id": 2, "message": "access denied" }]);
     body["mismatches"] = json!([{
         "setting": "archive_url", "values": [{ "value": "/b", "nodes": [2] }, { "value": "unset", "nodes": [1] }],
         "message": "archive_url differs", "advice": "it matters; make it equal"
     }]);
-    let (exit, captured) = run(reply(&body), Step::Close, &["status"]).await;
-    assert_eq!(exit, Exit::Failed);
-    for line in [
-        "warning: archive_url differs\n  # it matters\n  # make it equal\n",
-        "warning: backup error on node 2: access denied\n",
-        "continuous backup has stopped: node 1 is the leader and has no archive_url\n  kvorum backup status",
-    ] {
-        assert!(captured.out().contains(line), "{}", captured.out());
-    }
     let (_, captured) = run(reply(&body), Step::Close, &["status", "-o", "json"]).await;
     let rendered: Value = serde_json::from_str(captured.out()).unwrap();
-    for field in ["mismatches", "backup_stopped", "backup_errors"] {
+    for field in ["backup_health", "mismatches", "backup_stopped", "backup_errors"] {
         assert_eq!(rendered[field], body[field]);
-        let mut alone = members(Some(1));
-        alone[field] = body[field].clone();
-        assert_eq!(run(reply(&alone), Step::Close, &["status"]).await.0, Exit::Failed, "{field}");
     }
+}
+
+#[tokio::test]
+async fn node_without_a_verdict_is_shown_as_unknown() {
+    let mut body = complete_status(members(Some(1)));
+    body.as_object_mut().unwrap().remove("backup_health");
+    let (exit, captured) = run(Step::reply(200, body.to_string()), Step::Close, &["status"]).await;
+    assert_eq!(exit, Exit::Done, "a rolling upgrade waits for this command");
+    assert!(captured.out().contains("backups, settings and security is unknown"), "{}", captured.out());
 }

@@ -1,7 +1,7 @@
 //! Tests of `backup status`, against a mock node and reading an archive directly.
 
 use bytes::Bytes;
-use kvorum_archive::{Segment, SegmentHeader};
+use kvorum_archive::{Finding, Position, Segment, SegmentHeader};
 use kvorum_mock_server::{MockServer, Step};
 use serde_json::{Value, json};
 
@@ -19,6 +19,7 @@ fn window(from: u64, to: u64) -> Value {
 /// Returns an archive status with four seconds of lag, and a test restore an hour ago.
 fn healthy() -> Value {
     json!({
+        "health": "healthy", "advice": [],
         "cluster_id": "00000000000000ab", "target": "s3://b/kvorum", "latest_restorable_ms": BEGIN + 3 * HOUR,
         "lag_ms": 4_200, "windows": [window(BEGIN, BEGIN + 2 * HOUR)], "bases": 2, "segments": 70,
         "bytes": 1_572_864, "last_error": null, "mismatches": [],
@@ -68,59 +69,48 @@ async fn gaps_are_shown_between_windows() {
     assert!(second.ends_with("to 2023-11-15 01:13:20 UTC (4 s ago)"), "{second}");
 }
 
+fn advice(code: &str, severity: &str) -> Value {
+    let steps = ["# wait\nkvorum save {cluster}"];
+    json!({ "code": code, "severity": severity, "node_id": null, "message": format!("it is {code}"), "steps": steps })
+}
+
 #[tokio::test]
-async fn lagging_or_unverified_archive_fails_with_hint() {
-    type Change = (fn(&mut Value), &'static str, &'static str);
-    let changes: [Change; 6] = [
-        (|status| status["windows"] = json!([]), "nothing can be restored", "first base backup"),
-        (
-            |status| {
-                (status["last_error"], status["blocking_error"]) =
-                    (json!("x is a copy"), json!("x is a copy"));
-            },
-            "error: x is a copy",
-            "",
-        ),
-        (
-            |status| {
-                status["lag_ms"] = json!(6 * 60_000);
-                status["last_error"] = json!("access denied; fix the bucket policy");
-            },
-            "the archive is lagging: it ends 6 min ago",
-            "hint: access denied; fix the bucket policy",
-        ),
-        (
-            |status| {
-                (status["lag_ms"], status["latest_restorable_ms"]) = (json!(HOUR), Value::Null);
-                status["windows"] = json!([]);
-            },
-            "nothing has been archived for 60 min",
-            "the leader's log",
-        ),
-        (
-            |status| status["last_test_restore"]["error"] = json!("log/7 is corrupt"),
-            "failed: log/7 is corrupt",
-            "kvorum backup create",
-        ),
-        (
-            |status| status["last_test_restore"]["finished_ms"] = json!(now_ms() - 72 * HOUR),
-            "the last test restore was 3 days ago",
-            "check the followers' logs",
-        ),
-    ];
-    for (change, message, hint) in changes {
+async fn verdict_of_the_node_decides_the_exit_code() {
+    for (health, severity) in [("failing", "error"), ("pending", "warning"), ("added_later", "error")] {
         let mut status = healthy();
-        change(&mut status);
+        (status["health"], status["advice"]) = (json!(health), json!([advice("odd", severity)]));
         let (exit, captured) = run(&status, &["backup", "status"]).await;
-        assert_eq!(exit, Exit::Failed, "{message}");
-        assert!(captured.err().contains(message) && captured.err().contains(hint), "{}", captured.err());
+        assert_eq!(exit, Exit::Failed, "{health}");
+        assert!(captured.err().contains("error: it is odd\n"), "{}", captured.err());
+        assert!(captured.err().contains("hint: wait; kvorum save --endpoints"), "{}", captured.err());
         assert!(captured.out().starts_with("cluster "), "the status is printed first");
     }
+
+    let mut status = healthy();
+    status["lag_ms"] = json!(72 * HOUR);
+    assert_eq!(run(&status, &["backup", "status"]).await.0, Exit::Done, "the CLI has no rule of its own");
+}
+
+#[tokio::test]
+async fn node_without_a_verdict_is_shown_as_unknown() {
+    let mut status = healthy();
+    status.as_object_mut().unwrap().retain(|name, _| name != "health" && name != "advice");
+    let (exit, captured) = run(&status, &["backup", "status"]).await;
+    assert_eq!(exit, Exit::Failed);
+    assert!(
+        captured.err().contains("is unknown") && captured.err().contains("backup_unknown"),
+        "{}",
+        captured.err()
+    );
+
+    let (_, captured) = run(&status, &["backup", "status", "-o", "json"]).await;
+    assert_eq!(serde_json::from_str::<Value>(captured.out()).unwrap()["health"], "unknown");
 }
 
 #[tokio::test]
 async fn missing_archive_explains_how_to_enable_one() {
     let none = json!({
+        "health": "disabled", "advice": [],
         "cluster_id": "00000000000000ab", "target": null, "latest_restorable_ms": null, "lag_ms": null,
         "windows": [], "bases": 0, "segments": 0, "bytes": 0, "last_test_restore": null, "last_error": null, "mismatches": []
     });
@@ -133,16 +123,12 @@ async fn missing_archive_explains_how_to_enable_one() {
 }
 
 #[tokio::test]
-async fn mismatch_fails_only_if_it_affects_backups() {
-    for (setting, expected) in [("archive_retention", Exit::Failed), ("quota_bytes", Exit::Done)] {
-        let mut status = healthy();
-        let message = format!("{setting} differs");
-        status["mismatches"] =
-            json!([{ "setting": setting, "values": [], "message": message, "advice": "" }]);
-        let (exit, captured) = run(&status, &["backup", "status"]).await;
-        assert_eq!(exit, expected);
-        assert!([captured.out(), captured.err()].concat().contains(&message), "{setting}");
-    }
+async fn warning_is_printed_and_does_not_fail() {
+    let mut status = healthy();
+    status["advice"] = json!([advice("config_mismatch", "warning")]);
+    let (exit, captured) = run(&status, &["backup", "status"]).await;
+    assert_eq!((exit, captured.err()), (Exit::Done, ""));
+    assert!(captured.out().ends_with("warning: it is config_mismatch\n"), "{}", captured.out());
 }
 
 /// Runs `backup status --from` on a directory.
@@ -186,6 +172,17 @@ async fn from_reads_all_clusters_without_a_node() {
     let output: Vec<_> = output.map(|rest| &rest[..2]).collect();
     assert_eq!(output, ["cd", "ab"], "the most recently active cluster is last");
     assert!(captured.out().contains("last test restore: none yet"), "{}", captured.out());
+
+    let begin = Position { index: 7, revision: 5, time_ms: BEGIN };
+    target.archive("00000000000000cd").record_finding(Finding::BadBase(begin)).await.unwrap();
+    let (exit, captured) = read_dir_status(dir.path()).await;
+    assert_eq!(exit, Exit::Failed);
+    assert!(
+        captured.err().contains("cluster 00000000000000cd: the archive is damaged"),
+        "{}",
+        captured.err()
+    );
+    assert!(captured.out().contains("restorable: nothing"), "{}", captured.out());
 }
 
 #[tokio::test]

@@ -1,0 +1,193 @@
+//! Inspection: whether the latest state can be restored, as far as listings and earlier findings show.
+//!
+//! A listing shows a lost segment, but only a read shows a corrupt object. Whoever reads one leaves a [`Finding`] in the
+//! archive, so that every node, and the catalog, knows of it from then on. Restores ignore findings, and verify
+//! everything themselves.
+
+use crate::archive::Archive;
+use crate::error::ArchiveError;
+use crate::position::{Position, StoredObject};
+
+/// A note about the object at a position. It is stored as an object's name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Finding {
+    /// The base backup is unusable.
+    BadBase(Position),
+    /// The segment is unusable.
+    BadSegment(Position),
+    /// The base backup was started because the archive before it is damaged.
+    Repair(Position),
+}
+
+/// The state of the latest base backup and the log after it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Inspection {
+    /// The oldest base backup; `None` if there is none.
+    pub oldest_base: Option<Position>,
+    /// What is missing or unusable, if anything.
+    pub damage: Option<String>,
+    /// A corrupt segment that has no finding yet.
+    pub corrupt_segment: Option<Position>,
+    /// The latest base backup that was taken as a repair.
+    pub last_repair: Option<Position>,
+    /// The number of segments that were listed.
+    pub segments: usize,
+}
+
+impl Finding {
+    /// Returns the position of its object.
+    pub fn position(self) -> Position {
+        let (Self::BadBase(position) | Self::BadSegment(position) | Self::Repair(position)) = self;
+        position
+    }
+
+    fn name(self) -> String {
+        let kind = match self {
+            Self::BadBase(_) => "base",
+            Self::BadSegment(_) => "log",
+            Self::Repair(_) => "repair",
+        };
+        format!("{}-{kind}", self.position().name())
+    }
+
+    fn from_name(name: &str) -> Option<Self> {
+        let position = Position::from_name(name.rsplit_once('-')?.0)?;
+        let candidates = [Self::BadBase(position), Self::BadSegment(position), Self::Repair(position)];
+        candidates.into_iter().find(|finding| finding.name() == name)
+    }
+}
+
+impl Archive {
+    /// Checks that the log after the latest base backup is complete, and that none of it is known to be unusable. Only
+    /// `known_end`, a position that the archive has had, reveals the loss of its last segments.
+    ///
+    /// # Errors
+    /// [`ArchiveError::Store`] if the target cannot be read.
+    pub async fn inspect(&self, known_end: Option<Position>) -> Result<Inspection, ArchiveError> {
+        let first = self.inspect_once(known_end).await?;
+        // Listings of a growing archive may lack an object but show its successor.
+        if first.damage.is_some() { self.inspect_once(known_end).await } else { Ok(first) }
+    }
+
+    async fn inspect_once(&self, known_end: Option<Position>) -> Result<Inspection, ArchiveError> {
+        let bases = self.bases().await?;
+        let Some(base) = bases.last().map(|base| base.begin) else {
+            let damage = known_end.map(|_| "all its base backups are missing".to_owned());
+            return Ok(Inspection { damage, ..Inspection::default() });
+        };
+        let findings = self.findings().await?;
+        let segments = self.segments(&base).await?;
+
+        let corrupt = self.corrupt_end(&segments).await?;
+        let corrupt_segment = corrupt.filter(|begin| !findings.contains(&Finding::BadSegment(*begin)));
+        let is_bad = |begin| corrupt == Some(begin) || findings.contains(&Finding::BadSegment(begin));
+        let damage = if findings.contains(&Finding::BadBase(base)) {
+            Some(format!("{} is unusable", self.base_name(&base)))
+        } else {
+            self.damage_of_log(base, &segments, known_end, is_bad)
+        };
+
+        let mut positions = bases.iter().map(|base| base.begin);
+        Ok(Inspection {
+            oldest_base: positions.clone().next(),
+            damage,
+            corrupt_segment,
+            last_repair: positions.rfind(|begin| findings.contains(&Finding::Repair(*begin))),
+            segments: segments.len(),
+        })
+    }
+
+    /// Returns the start of the last of `segments` if its preamble, which gives the end of the archive, is corrupt.
+    async fn corrupt_end(&self, segments: &[StoredObject]) -> Result<Option<Position>, ArchiveError> {
+        let Some(last) = segments.last() else { return Ok(None) };
+        match self.preamble(last).await {
+            Err(ArchiveError::Corrupt { .. }) => Ok(Some(last.begin)),
+            Err(error @ ArchiveError::Store { .. }) => Err(error),
+            // Another key is no fault of the segment, and is reported as a mismatch.
+            Ok(_) | Err(_) => Ok(None),
+        }
+    }
+
+    /// Describes the first place at which a replay of the `segments` after `base` would end early.
+    fn damage_of_log(
+        &self,
+        base: Position,
+        segments: &[StoredObject],
+        known_end: Option<Position>,
+        is_bad: impl Fn(Position) -> bool,
+    ) -> Option<String> {
+        let lacks = |from: u64, next: Position| {
+            let log = self.subdir("log");
+            (next.index > from).then(|| format!("{log} lacks the log entries {from} to {}", next.index - 1))
+        };
+
+        let mut reached = base.index;
+        for segment in segments {
+            if let Some(hole) = lacks(reached, segment.begin) {
+                return Some(hole);
+            }
+            if is_bad(segment.begin) {
+                return Some(format!("{} is unusable", self.segment_name(segment)));
+            }
+            reached = reached.max(segment.link.map_or(0, |link| link.end));
+        }
+        lacks(reached, known_end?)
+    }
+
+    /// Lists the findings.
+    ///
+    /// # Errors
+    /// [`ArchiveError::Store`] if the target cannot be read.
+    pub async fn findings(&self) -> Result<Vec<Finding>, ArchiveError> {
+        let mut listing = self.objects.list(&self.subdir("finding"), None);
+        let mut findings = Vec::new();
+        while let Some((name, _)) = listing.next().await? {
+            findings.extend(Finding::from_name(&name));
+        }
+        Ok(findings)
+    }
+
+    /// Stores a finding. Idempotent.
+    ///
+    /// # Errors
+    /// [`ArchiveError::Store`] if the target cannot be written.
+    pub async fn record_finding(&self, finding: Finding) -> Result<(), ArchiveError> {
+        let name = self.finding_name(finding);
+        // Only the name matters, but some stores do not keep empty objects.
+        self.objects.replace(&name, self.objects.encrypt(&name, finding.name().into_bytes())).await
+    }
+
+    /// Removes the findings for which `is_obsolete` holds.
+    ///
+    /// # Errors
+    /// [`ArchiveError::Store`] if listing or deleting fails.
+    pub async fn remove_findings(&self, is_obsolete: impl Fn(Finding) -> bool) -> Result<(), ArchiveError> {
+        let mut findings = self.findings().await?;
+        findings.retain(|finding| is_obsolete(*finding));
+        let names: Vec<_> = findings.into_iter().map(|finding| (self.finding_name(finding), 0)).collect();
+        self.objects.remove(&names).await.map(drop)
+    }
+
+    fn finding_name(&self, finding: Finding) -> String {
+        format!("{}/{}", self.subdir("finding"), finding.name())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvorum_test_support::assert_encoding;
+
+    use super::*;
+
+    #[test]
+    fn finding_keeps_its_name() {
+        let position = Position { index: 7, revision: 5, time_ms: 1_700_000_000_000 };
+        let findings = [Finding::BadBase, Finding::BadSegment, Finding::Repair].map(|kind| kind(position));
+        assert_encoding("archive-finding", 1, findings.map(|finding| finding.name().into_bytes()));
+
+        for finding in findings {
+            assert_eq!(Finding::from_name(&finding.name()), Some(finding));
+        }
+        assert_eq!(Finding::from_name(&format!("{}-other", position.name())), None);
+    }
+}
