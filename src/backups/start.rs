@@ -81,6 +81,7 @@ impl Backups {
 
         ArchiverState {
             node_id: self.node.id(),
+            data_dir: self.node.data.root().to_owned(),
             options,
             progress: Arc::clone(&self.archiver),
             revision_times: self.revision_times.clone(),

@@ -136,3 +136,43 @@ async fn corrupt_base_backup_is_reported_and_replaced() {
     assert_eq!(status["last_test_restore"]["keys"], 1, "{status}");
     assert_restores(&cluster, dir.path(), ", 1 key").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restart_without_the_share_starts_no_archive_until_it_is_confirmed() {
+    let dir = tempfile::tempdir().unwrap();
+    let [target, share] = ["archive", "share"].map(|name| dir.path().join(name));
+    let mut cluster = archived_cluster(&target, 3).await;
+    put_and_archive(&cluster, &target, "a").await;
+    for id in cluster.ids() {
+        eventually("the node has seen the archive", async || {
+            cluster.status(id).await.archiver.and_then(|it| it.found_ms_ago).ok_or("it has not".to_owned())
+        })
+        .await;
+    }
+
+    let restart_unmounted = async |cluster: &mut TestCluster| {
+        cluster.ids().into_iter().for_each(|id| cluster.node(id).kill());
+        fs::rename(&target, &share).unwrap();
+        for id in cluster.ids() {
+            cluster.node(id).start_without_waiting().await;
+        }
+        cluster.leader().await;
+        let status = until_verdict(cluster, Some("backup_stopped")).await;
+        assert_eq!((&status["windows"], objects(&target, "base")), (&Value::Array(Vec::new()), Vec::new()));
+        status["stopped"].as_str().unwrap().to_owned()
+    };
+
+    // The archive continues once its share is back.
+    restart_unmounted(&mut cluster).await;
+    cluster.put(1, "b", "v").await.ok();
+    fs::rename(&share, &target).unwrap();
+    put_and_archive(&cluster, &target, "c").await;
+    until_verdict(&cluster, None).await;
+    assert_eq!(objects(&target, "base").len(), 1);
+
+    let reason = restart_unmounted(&mut cluster).await;
+    let (_, command) = reason.rsplit_once(": kvorum ").unwrap();
+    Cli::new(&cluster).ok(&command.split(' ').collect::<Vec<_>>()).await;
+    until_verdict(&cluster, None).await;
+    assert_restores(&cluster, &target, ", 3 keys").await;
+}

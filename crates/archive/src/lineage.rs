@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use ring::rand::{SystemRandom, generate};
 
@@ -61,6 +62,11 @@ impl Archive {
         cluster_id_of(self.cluster_id()) == cluster_id_of(other)
     }
 
+    /// Returns whether its name is that of an archive.
+    pub fn has_valid_name(&self) -> bool {
+        is_archive(self.cluster_id())
+    }
+
     /// Returns a new, randomly named timeline for this cluster ID.
     #[must_use]
     pub fn new_timeline(&self) -> Self {
@@ -90,6 +96,27 @@ impl Archive {
             }
         }
         Ok(others)
+    }
+
+    /// Permits the cluster to start this archive anew, although it has archived to a directory at this path before.
+    ///
+    /// # Errors
+    /// [`ArchiveError::Store`] if the target cannot be written.
+    pub async fn permit_new(&self) -> Result<(), ArchiveError> {
+        self.objects.replace(&self.permit_name(), Bytes::from_static(b"confirmed")).await
+    }
+
+    /// Removes the permit of [`Self::permit_new`], and returns whether there was one.
+    ///
+    /// # Errors
+    /// [`ArchiveError::Store`] if the target cannot be written.
+    pub async fn take_permit(&self) -> Result<bool, ArchiveError> {
+        Ok(self.objects.remove(&[(self.permit_name(), 0)]).await?.objects > 0)
+    }
+
+    /// The permit lies outside the archive's directory, which the node must create, and so own.
+    fn permit_name(&self) -> String {
+        format!("new-{}", cluster_id_of(self.cluster_id()))
     }
 
     async fn is_authentic_marker(&self, predecessor: &str) -> Result<bool, ArchiveError> {

@@ -87,10 +87,14 @@ unreadable archive is an error."
 
 const CONFIRM_HELP: &str = help!(
     "  kvorum backup confirm 5f0c1d2e3a4b5c6d-90ab12cd --from s3://backups/kvorum
+  kvorum backup confirm 5f0c1d2e3a4b5c6d --from /mnt/backups --new
 
 A copy of a data directory that is started elsewhere has the same cluster ID as the original, and
 archives to a separate timeline. `kvorum backup status` reports the conflict, and `kvorum restore`
-asks which timeline to use, until this command confirms one. Nothing is removed."
+asks which timeline to use, until this command confirms one. Nothing is removed.
+
+A leader that finds its archive gone from a directory waits for the share to be mounted. If the
+archive is lost for good, this command lets it start a new one there."
 );
 
 /// The subcommands of `backup`.
@@ -144,7 +148,7 @@ pub enum BackupAction {
     /// Show which times can be restored from the archive, and the last test restore
     #[command(after_help = STATUS_HELP)]
     Status(Box<StatusArgs>),
-    /// Confirm which timeline is current when two clusters have the same ID
+    /// Confirm which timeline is current, or that a lost archive may start anew
     #[command(after_help = CONFIRM_HELP)]
     Confirm(ConfirmArgs),
 }

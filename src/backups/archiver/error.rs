@@ -14,13 +14,15 @@ pub(super) enum ArchiverError {
     /// The log after the end of the archive can no longer be shipped.
     #[error("the log does not continue from the end of the archive: {0}")]
     Gap(&'static str),
-    /// The target path now refers to a different directory, without the archive.
+    /// The target path may now refer to a different directory, without the archive.
     #[error(
-        "the target path now refers to a different directory, which lacks the archive of cluster {cluster}: mount the disk that holds it, or restart the nodes to start a new archive there"
+        "{target} no longer has the archive of cluster {cluster}: mount the share or disk that holds it. Only if the archive is gone for good, start a new one there, on this node's machine: kvorum backup confirm {cluster} --from {target} --new"
     )]
     Moved {
         /// Cluster id.
         cluster: String,
+        /// The directory.
+        target: String,
     },
     /// The disk is too full for the files that a base backup pins.
     #[error("base backup not archived: this node's disk is nearly full; free some space")]

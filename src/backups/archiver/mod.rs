@@ -28,9 +28,11 @@ mod base_upload;
 mod error;
 mod log_reader;
 mod log_shipping;
+mod mount_guard;
 pub(crate) mod progress;
 mod timeline;
 
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -43,6 +45,7 @@ use self::audit::Audit;
 use self::base_upload::BaseUpload;
 use self::error::{ArchiverError, Retry};
 use self::log_shipping::Chain;
+use self::mount_guard::MountGuard;
 use self::progress::Progress;
 use super::revision_times::RevisionTimes;
 use crate::Vote;
@@ -75,6 +78,7 @@ pub(super) type NodeAccessor = Box<dyn Fn() -> Option<NodeHandles> + Send>;
 /// The state that the archiver keeps for its whole lifetime.
 pub(crate) struct ArchiverState {
     pub(super) node_id: NodeId,
+    pub(super) data_dir: PathBuf,
     pub(super) options: ArchiveConfig,
     pub(super) progress: Arc<Progress>,
     pub(super) revision_times: RevisionTimes,
@@ -99,9 +103,7 @@ struct Archiver {
     probe_retry: Option<Retry>,
     /// The vote under which this node last led, and the target directory's identity at that time.
     leader_term: Option<(Vote, Option<(u64, u64)>)>,
-    /// Identity of the target directory when this node started, or when it last saw its cluster's archive
-    /// there.
-    known_dir_id: Option<(u64, u64)>,
+    mount_guard: MountGuard,
     /// When the archive was last listed, apart from the leader's shipping.
     last_poll: Option<Instant>,
     /// Whether the last iteration failed.
@@ -123,7 +125,7 @@ impl Archiver {
             audit: Audit::default(),
             probe_retry: Some(Retry::default()),
             leader_term: None,
-            known_dir_id: None,
+            mount_guard: MountGuard::default(),
             last_poll: None,
             is_failing: false,
             is_stopping: false,

@@ -69,10 +69,8 @@ impl Archiver {
             // Only a confirmed leader knows that an entry which it lacks is not its cluster's.
             (None, None) if is_foreign && self.is_stopping => return Err(ArchiverError::NotLeader),
             (None, None) if is_foreign => (new_timeline(main), Chain::Broken),
-            (None, None) if self.known_dir_id.is_some() && self.known_dir_id != self.dir_id() => {
-                return Err(ArchiverError::Moved { cluster: main.cluster_id().to_owned() });
-            }
             (None, None) => {
+                self.ensure_target_is_mounted(main).await?;
                 self.state.progress.update(|metrics| metrics.health.created = Some(Instant::now()));
                 (main.clone(), Chain::Broken)
             }

@@ -96,10 +96,15 @@ impl Archiver {
                 Some(archive) => self.follow(&archive).await,
                 None => None,
             };
+            let is_unmounted = matches!(result, Some(Err(ArchiverError::Moved { .. })));
             let has_failed = result.is_some_and(|result| self.record_result(&result));
 
-            // Only a leader backs off, so that a new leader does not start late.
-            delay = if has_failed && is_leader { delay * 2 } else { self.state.options.interval };
+            // Only a leader backs off, so that a new leader does not start late. Looking for a share burdens nobody.
+            delay = if has_failed && is_leader && !is_unmounted {
+                delay * 2
+            } else {
+                self.state.options.interval
+            };
             delay = delay.min(MAX_BACKOFF.max(self.state.options.interval));
 
             // Waiting for the next iteration does not count as a stall.
@@ -143,12 +148,6 @@ impl Archiver {
         self.record_predecessor(&archive).await
     }
 
-    /// Records the identity of the target directory. If an empty directory later appears at that path (an
-    /// unmounted disk), no leader starts a new archive in it.
-    pub(super) async fn record_dir_id(&mut self, archive: &Archive) {
-        self.known_dir_id = archive.dir_identity().await.ok().flatten();
-    }
-
     /// Opens the target, retrying until it succeeds.
     pub(super) async fn open(&mut self) -> Target {
         loop {
@@ -189,8 +188,10 @@ impl Archiver {
         self.base_retry.failure = None;
         self.prune_retry = Retry::default();
         self.audit = Audit::default();
-        // A failure is reported to all members, so retry on every iteration.
-        if !self.is_failing && self.last_poll.is_some_and(|at| at.elapsed() < POLL_INTERVAL) {
+        // A failure is reported to all members, and only a node that has seen the archive can miss it later, so retry both
+        // on every iteration.
+        let is_settled = !self.is_failing && self.state.progress.metrics().archived.is_some();
+        if is_settled && self.last_poll.is_some_and(|at| at.elapsed() < POLL_INTERVAL) {
             return None;
         }
         self.last_poll = Some(Instant::now());
@@ -215,7 +216,7 @@ impl Archiver {
         };
 
         if let Some(end) = end {
-            self.known_dir_id = archive.dir_identity().await?;
+            self.record_archive_seen(archive.dir_identity().await?);
             self.state.progress.update(|metrics| {
                 metrics.timeline = Some(archive.cluster_id().to_owned());
                 metrics.record_end(end);
@@ -321,7 +322,6 @@ impl Archiver {
         self.record_predecessor(archive).await?;
 
         if let Chain::Intact(ChainTail { end, base, .. }) = &self.chain {
-            self.known_dir_id = self.dir_id();
             self.state.progress.update(|metrics| {
                 metrics.timeline = Some(archive.cluster_id().to_owned());
                 metrics.record_end(end.position);
@@ -331,6 +331,7 @@ impl Archiver {
                     metrics.last_advanced = Some(Instant::now());
                 }
             });
+            self.record_archive_seen(self.dir_id());
         }
         self.audit(archive).await
     }

@@ -16,6 +16,7 @@
 //! DATA/membership.json   cached membership, for startup without a readable state
 //! DATA/archive.json      where the archive is, for a recovery
 //! DATA/peer-urls.json    cached peer URLs, likewise
+//! DATA/archived-to.json  the directory in which the node has seen the archive
 //! DATA/state-unverified  present while the state is an unverified copy from a peer
 //! DATA/scrub-pending     present from a report of corruption until a scrub has passed
 //! DATA/repair.json       time and cause of the last or pending repair
@@ -65,6 +66,7 @@ use kvorum_core::error::StorageError;
 use parking_lot::Mutex;
 
 pub use self::archive_location::ArchiveLocation;
+pub(crate) use self::archive_location::ArchivedTo;
 pub use self::atomic_write::{
     clear_dir, create_dir, missing_dirs, remove_dir, sync_dir, unlinked_file, write_atomically,
 };

@@ -1,4 +1,5 @@
-//! `backup confirm`: selects the current timeline among archives with the same cluster ID.
+//! `backup confirm`: selects the current timeline among archives with the same cluster ID, or lets a cluster whose
+//! archive has vanished start a new one.
 
 use std::path::PathBuf;
 
@@ -24,6 +25,9 @@ pub struct ConfirmArgs {
     /// The file with the archive's encryption key
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
+    /// Let the cluster start a new archive in a directory that lacks its own, although it has others
+    #[arg(long)]
+    new: bool,
     #[command(flatten)]
     pub(super) output: OutputArgs,
 }
@@ -33,12 +37,24 @@ pub(super) async fn confirm(args: &ConfirmArgs, io: &mut Io<'_>) -> Result<(), F
     let failed = |error| Failure::failed(BACKUP_ERROR, format!("{error}"));
     let target: Target = open(from, key_file.as_deref(), None)?;
     let clusters = target.clusters().await.map_err(failed)?;
+    let archive = target.archive(cluster);
+    let has_base = !archive.bases().await.map_err(failed)?.is_empty();
+
+    // Among the archives of others, an unknown name is more likely a typo.
+    let may_be_new = args.new || clusters.iter().all(|name| name == cluster);
+    if !has_base && may_be_new && archive.has_valid_name() && target.directory().is_some() {
+        archive.permit_new().await.map_err(failed)?;
+        let text = format!("confirmed: cluster {cluster} may start a new archive in {from}");
+        return io.done(&text, &json!({ "cluster_id": cluster, "others": [] }));
+    }
     if !clusters.contains(cluster) {
         let message = format!("{from} has no archive of cluster {cluster}; it has: {}", clusters.join(", "));
-        return Err(Failure::new(Exit::NotFound, BACKUP_ERROR, message)
-            .hint("`kvorum backup status` shows the archive of the running cluster"));
+        return Err(Failure::new(Exit::NotFound, BACKUP_ERROR, message).hint(
+            "`kvorum backup status` shows the archive of the running cluster; --new lets it start one here",
+        ));
     }
-    let others = target.archive(cluster).confirm().await.map_err(failed)?;
+
+    let others = archive.confirm().await.map_err(failed)?;
     let text = if others.is_empty() {
         format!("{cluster} is the only archive with its cluster ID; nothing to confirm")
     } else {

@@ -210,3 +210,23 @@ async fn confirm_selects_timeline() {
     assert_eq!((exit, captured.err()), (Exit::Done, ""));
     assert_eq!(timeline.predecessors().await.unwrap(), [main.cluster_id()]);
 }
+
+#[tokio::test]
+async fn confirm_permits_one_new_archive_in_a_directory_without_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let from = dir.path().to_str().unwrap();
+    let confirm = async |args: &[&str]| {
+        let command = parse(&[&["backup", "confirm", "--from", from], args].concat()).unwrap();
+        crate::run_with(command, clap::Command::default, &mut Captured::default().io()).await
+    };
+    let archive = Target::open(from, None).unwrap().archive("00000000000000ab");
+    assert_eq!(confirm(&["ab"]).await, Exit::NotFound);
+    assert_eq!(confirm(&["00000000000000ab"]).await, Exit::Done);
+    assert!(archive.take_permit().await.unwrap());
+
+    std::fs::create_dir(dir.path().join("00000000000000cd")).unwrap();
+    assert_eq!(confirm(&["00000000000000ab"]).await, Exit::NotFound);
+    assert!(!archive.take_permit().await.unwrap());
+    assert_eq!(confirm(&["00000000000000ab", "--new"]).await, Exit::Done);
+    assert!(archive.take_permit().await.unwrap());
+}
