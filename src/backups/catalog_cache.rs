@@ -3,9 +3,11 @@
 //! A refresh lists every object, which is slow and, in a bucket, costs money. So only one runs at a time, and
 //! refreshes are rate-limited: the longer one takes, the longer the wait before the next.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use kvorum_archive::{Archive, ArchiveError, Catalog, Target};
 use kvorum_config::ArchiveConfig;
 use tokio::sync::watch;
@@ -126,7 +128,12 @@ impl CatalogCache {
             // Detach it so that it completes even if the caller leaves; otherwise the next caller would start
             // over.
             runtime.spawn(async move {
-                let refresh = tokio::time::timeout(REFRESH_TIMEOUT, cache.fetch(&source)).await;
+                // A refresh that never ended would block all later ones.
+                let panicked = |_| Err("listing the archive panicked; see the node's log".to_owned());
+                let fetch = AssertUnwindSafe(cache.fetch(&source))
+                    .catch_unwind()
+                    .map(|it| it.unwrap_or_else(panicked));
+                let refresh = tokio::time::timeout(REFRESH_TIMEOUT, fetch).await;
                 let timed_out = || {
                     format!("listing {} timed out after {REFRESH_TIMEOUT:?}", source.config.redacted_target())
                 };

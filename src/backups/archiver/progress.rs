@@ -161,6 +161,18 @@ impl Progress {
         change(&mut self.metrics.lock());
     }
 
+    /// Records that the archiver has ended for good, and why.
+    pub(super) fn record_death(&self, cause: &str) {
+        let error = Some(format!("the archiver is not running, because {cause}; restart the node"));
+        self.update(|metrics| {
+            metrics.health.error.clone_from(&error);
+            metrics.last_error.clone_from(&error);
+            metrics.blocking_error = error;
+        });
+        // A shutdown has nothing to wait for.
+        self.stopped.notify_one();
+    }
+
     /// Inspects `archive`, reads its last test restore, and records both for the verdict.
     ///
     /// # Errors

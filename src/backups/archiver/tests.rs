@@ -445,3 +445,17 @@ fn probe_failure_is_reported_until_fixed() {
     node.run(manual.archiver.probe(&target));
     assert_eq!(manual.blocking_error(), None);
 }
+
+#[test]
+fn archiver_that_panics_fails_the_verdict() {
+    let (temp, node) = (tempfile::tempdir().unwrap(), single_node());
+    let backups = &node.replica.service.backups;
+    let state = backups.archiver_state(options(temp.path()));
+    worker::start(ArchiverState { node: Box::new(|| panic!("hunter2")), ..state });
+
+    // Both a leader's `error` and any member's `blocking_error` fail it.
+    eventually(|| backups.archiver.metrics().blocking_error.is_some());
+    let status = backups.archiver.metrics().status(unix_ms());
+    assert_eq!(status.error, status.blocking_error);
+    assert!(status.error.is_some_and(|error| error.contains("it panicked") && !error.contains("hunter2")));
+}

@@ -1,8 +1,12 @@
 //! The archiver's main loop: a leader extends the archive, and a follower polls its progress.
 
+use std::io;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt as _;
 use kvorum_archive::{Archive, Target};
 use openraft::ServerState;
 use tokio::runtime::Builder;
@@ -11,7 +15,7 @@ use tokio::sync::watch;
 use super::audit::Audit;
 use super::error::{ArchiverError, Retry};
 use super::log_shipping::{Chain, ChainTail};
-use super::progress::ArchiveMetrics;
+use super::progress::{ArchiveMetrics, Progress};
 use super::{Archiver, ArchiverState, NodeHandles, POLL_INTERVAL};
 use crate::consensus::raft_status::RaftStatus;
 use crate::store::lineage::former_archive;
@@ -25,7 +29,7 @@ const PROBE_BACKOFF: (Duration, Duration) = (Duration::from_secs(60), Duration::
 
 /// Starts the archiver on its own thread, which exits when Raft shuts down.
 pub(crate) fn start(state: ArchiverState) {
-    // If the thread does not start, or hangs while it opens the target, the archiver is reported as stalled.
+    // If the thread hangs while it opens the target, the archiver is reported as stalled.
     let now = Some(Instant::now());
     state.progress.update(|metrics| {
         metrics.health.interval = state.options.interval;
@@ -33,47 +37,47 @@ pub(crate) fn start(state: ArchiverState) {
         metrics.health.busy_since = now;
     });
 
+    let progress = Arc::clone(&state.progress);
     let raft_status = state.raft_status.clone();
     let archiver = Archiver::new(state);
-    let spawned = thread::Builder::new()
-        .name("kvorum-archive".to_owned())
-        .spawn(move || run_thread(archiver, raft_status));
+    let spawned = thread::Builder::new().name("kvorum-archive".to_owned()).spawn(move || {
+        let progress = Arc::clone(&archiver.state.progress);
+        if let Err(error) = run_thread(archiver, raft_status) {
+            report_failed_start(&progress, &error);
+        }
+    });
     if let Err(error) = spawned {
-        tracing::error!(
-            code = "archiver_start_failed",
-            %error,
-            "failed to spawn the archiver thread; this node will not archive"
-        );
+        report_failed_start(&progress, &error);
     }
 }
 
-fn run_thread(archiver: Archiver, mut raft_status: watch::Receiver<RaftStatus>) {
+fn report_failed_start(progress: &Progress, error: &io::Error) {
+    tracing::error!(code = "archiver_start_failed", %error, "failed to start the archiver; this node will not archive");
+    progress.record_death(&format!("it failed to start: {error}"));
+}
+
+fn run_thread(archiver: Archiver, mut raft_status: watch::Receiver<RaftStatus>) -> io::Result<()> {
     // On Linux this affects only this thread and those it spawns. If it fails, they run at normal priority.
     let _ = rustix::process::nice(10);
 
-    let built = Builder::new_current_thread().max_blocking_threads(MAX_IO_THREADS).enable_all().build();
-    let runtime = match built {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            tracing::error!(
-                code = "archiver_start_failed",
-                %error,
-                "failed to start the archiver runtime; this node will not archive"
-            );
-            return;
-        }
-    };
-
+    let runtime = Builder::new_current_thread().max_blocking_threads(MAX_IO_THREADS).enable_all().build()?;
+    let progress = Arc::clone(&archiver.state.progress);
     runtime.block_on(async {
         tokio::select! {
             // The sender is dropped when Raft shuts down.
             _ = raft_status.wait_for(|_| false) => {}
-            () = archiver.run() => {}
+            ended = AssertUnwindSafe(archiver.run()).catch_unwind() => {
+                if ended.is_err() {
+                    // The panic's message may quote a credential, and every user can read the status.
+                    progress.record_death("it panicked; see the node's log");
+                }
+            }
         }
     });
 
     // Do not wait for I/O on a hung file system.
     runtime.shutdown_background();
+    Ok(())
 }
 
 impl Archiver {
