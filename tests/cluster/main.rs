@@ -6,6 +6,8 @@
 
 // The attribute tells Clippy that the helpers are test code too.
 #[cfg(test)]
+mod archive_target;
+#[cfg(test)]
 mod auth;
 #[cfg(test)]
 mod backup;

@@ -24,10 +24,6 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(8);
 /// # Errors
 /// A message that says which setting is invalid, and how to fix it.
 pub(crate) fn open(settings: AmazonS3Builder, bucket: &str) -> Result<AmazonS3, String> {
-    let is_plain = |text: &str| text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b));
-    if bucket.is_empty() || !is_plain(bucket) {
-        return Err("missing or invalid bucket name; use s3://BUCKET/PREFIX".to_owned());
-    }
     if let Some(region) = settings.get_config_value(&AmazonS3ConfigKey::Region)
         && !is_plain(&region)
     {
@@ -42,6 +38,11 @@ pub(crate) fn open(settings: AmazonS3Builder, bucket: &str) -> Result<AmazonS3, 
     // Servers differ in their responses to bulk deletes, but all support single deletes.
     let settings = settings.with_disable_bulk_delete(true);
     settings.with_http_connector(Connector).build().map_err(|error| error.to_string())
+}
+
+/// Returns whether `text` has only characters that a bucket's or a region's name may have.
+pub(crate) fn is_plain(text: &str) -> bool {
+    text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b))
 }
 
 /// Validates and normalizes the endpoint URL, if one is set.

@@ -34,12 +34,13 @@ enum Location<'a> {
 }
 
 impl Target {
-    /// Returns whether `text` names a bucket or an existing directory, rather than a file.
+    /// Returns whether `text` names a bucket or an existing directory, rather than a file. For a mistyped
+    /// one, [`Self::open`] then says what is wrong.
     pub fn is_target(text: &str) -> bool {
         match Location::parse(text) {
             Ok(Location::Bucket(..)) => true,
             Ok(Location::Directory(path)) => path.is_dir(),
-            Err(_) => false,
+            Err(_) => text.starts_with("s3:") || Path::new(text).is_dir(),
         }
     }
 
@@ -47,7 +48,7 @@ impl Target {
     /// access the location, so symbolic links stay unresolved.
     ///
     /// # Errors
-    /// [`ArchiveError::Location`] if it names neither a bucket nor a directory.
+    /// [`ArchiveError::Location`] if it names neither a bucket nor a directory, or looks like a mistyped one.
     pub fn normalize(location: &str) -> Result<String, ArchiveError> {
         let invalid_location = |reason| ArchiveError::Location { location: Self::redact(location), reason };
         match Location::parse(location).map_err(invalid_location)? {
@@ -186,6 +187,10 @@ impl<'a> Location<'a> {
     /// # Errors
     /// A message that says what is wrong, and the expected syntax.
     fn parse(text: &'a str) -> Result<Self, String> {
+        if text.trim() != text {
+            return Err("remove the white space around it".to_owned());
+        }
+
         if let Some(rest_of_url) = text.strip_prefix("s3://") {
             let (bucket, prefix) = rest_of_url.split_once('/').unwrap_or((rest_of_url, ""));
             if bucket.contains([':', '@']) {
@@ -193,6 +198,9 @@ impl<'a> Location<'a> {
                     "use s3://BUCKET/PREFIX; credentials and the endpoint belong in the AWS_ variables"
                         .to_owned(),
                 );
+            }
+            if bucket.is_empty() || !s3::is_plain(bucket) {
+                return Err("it names no bucket, or an invalid one; use s3://BUCKET/PREFIX".to_owned());
             }
             // The library's error quotes the prefix, which may hold credentials.
             let invalid = "the prefix has an empty segment, `.`, `..` or a control character";
@@ -210,16 +218,64 @@ impl<'a> Location<'a> {
             return Err("use an absolute path, as in file:///PATH".to_owned());
         }
 
-        if text.trim().is_empty() || text.contains("://") {
+        if text.is_empty() || text.contains("://") {
             return Err("expected a directory, or a bucket as s3://BUCKET/PREFIX".to_owned());
+        }
+        if let Some(mistake) = path_mistake(text) {
+            return Err(format!("{mistake}; if it is meant as a relative path, start it with ./"));
         }
         Ok(Self::Directory(Path::new(text).to_owned()))
     }
 }
 
+/// Returns how to correct a path that was probably not meant literally. It would become a directory on the node's
+/// own disk, where the archive works until that disk is lost.
+fn path_mistake(path: &str) -> Option<&'static str> {
+    if ["./", "../"].iter().any(|explicit| path.starts_with(explicit)) {
+        return None;
+    }
+    let (first, rest) = path.split_once('/').unwrap_or((path, ""));
+
+    if first.starts_with(['~', '%']) || first.contains('$') {
+        return Some("`~` and variables are not expanded, so give the absolute path");
+    }
+    if first.starts_with(|c: char| !c.is_alphanumeric() && !"._\\".contains(c)) {
+        return Some("remove the quotes or other characters around it");
+    }
+    // Two slashes are left of a URL without its colon, and start the name of an SMB share.
+    if first.contains([':', '\\']) || rest.starts_with('/') {
+        return Some(
+            "write a bucket as s3://BUCKET/PREFIX, or mount the share and give the path of its mount point",
+        );
+    }
+    None
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn mistyped_location_is_not_taken_for_a_directory() {
+        let cases: [(&[&str], &str); 5] = [
+            (&["s3:/b/kv", "s3:b", "S3://b", "s3//b", "gs://b", "s3://", "s3://$B/kv"], "s3://BUCKET/PREFIX"),
+            (&["nas:/export", "me@nas:x", "[::1]:/x", r"\\nas\x", "//nas/x", r"C:\x"], "start it with ./"),
+            (&["~", "~/backups", "~me/x", "$HOME/x", "${HOME}/x", "$(DIR)", "%h/x"], "not expanded"),
+            (&["'/mnt/b'", "\"/mnt/b\"", "\u{feff}/mnt/b", "=/mnt/b"], "remove the quotes"),
+            (&[" /mnt/b", "/mnt/b\n", "s3://b/kv "], "white space"),
+        ];
+        for (locations, remedy) in cases {
+            for location in locations {
+                let error = Target::normalize(location).unwrap_err().to_string();
+                assert!(error.contains(remedy), "{error}");
+            }
+        }
+        for path in
+            [".", "..", "backups", "My Files/b", "a/12:00", "/mnt/a:b/~$", "./s3:/b", "./~/b", "../a:b"]
+        {
+            assert!(Target::normalize(path).unwrap().starts_with('/'), "{path}");
+        }
+    }
 
     #[test]
     fn credentials_in_location_are_redacted() {

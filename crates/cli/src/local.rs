@@ -14,6 +14,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use kvorum_archive::Target;
 use kvorum_client::Client;
 
 use crate::args::{SecretArgs, help};
@@ -74,6 +75,12 @@ pub struct LocalArgs {
 }
 
 pub(crate) async fn run(args: LocalArgs, io: &mut Io<'_>) -> Result<(), Failure> {
+    // The nodes would reject it too, but only after the cluster's directories have been created.
+    if let Some(target) = &args.archive_url {
+        let checked = Target::normalize(&target.to_string_lossy());
+        checked.map_err(|error| Failure::usage(format!("--archive-url: {error}")))?;
+    }
+
     let given = args.secret.read()?;
     let plan = Plan::new(args.nodes, &args.data_dir, args.base_port, args.grpc_base_port)?;
     plan.check_ports()?;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kvorum_archive::{Key, Target};
+use kvorum_archive::{ArchiveError, Key, Target};
 
 use super::named_value::{DAY, HOUR, SECOND};
 use super::{ConfigError, Options, TimeSpan, UNSET, named};
@@ -82,19 +82,18 @@ impl ArchiveConfig {
 
 /// Rejects a target that is neither a bucket nor a directory. Write access is checked later.
 fn check_target(target: &str) -> Result<(), ConfigError> {
-    let is_valid = match target.split_once("://") {
-        Some(("s3", bucket)) => !bucket.is_empty() && !bucket.starts_with('/'),
-        Some(("file", path)) => path.starts_with('/'),
-        Some(_) => false,
-        None => !target.trim().is_empty(),
-    };
-    let requirement =
-        "must be a bucket, as in s3://backups/kv, or a directory that all nodes share, as in /mnt/backups";
-    if is_valid {
-        Ok(())
-    } else {
-        Err(ConfigError::value("archive_url", format!("{:?}", Target::redact(target)), requirement))
+    let Err(ArchiveError::Location { location, reason }) = Target::normalize(target) else { return Ok(()) };
+
+    // With credentials in a bucket's URL, the node serves, and its archiver reports them.
+    let has_credentials = location != target;
+    if has_credentials && target.starts_with("s3://") {
+        return Ok(());
     }
+
+    let requirement = format!(
+        "must be a bucket, as in s3://backups/kv, or a directory that all nodes share, as in /mnt/backups: {reason}"
+    );
+    Err(ConfigError::value("archive_url", format!("{location:?}"), requirement))
 }
 
 /// Compares the key by the path of its file.

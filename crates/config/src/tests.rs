@@ -586,7 +586,9 @@ fn archive_options_work_flat_and_in_a_table() {
 
 #[test]
 fn invalid_archive_options_are_rejected() {
-    for target in ["", "s3://", "s3:///kv", "gs://backups", "file://mnt/backups"] {
+    for target in
+        ["", "s3://", "s3:///kv", "gs://backups", "file://mnt/backups", "s3:/b", "nas:/export", "~/b"]
+    {
         let message = load_error(&[&format!("--archive-url={target}")]);
         assert!(message.starts_with(&format!("archive_url is {target:?}: must be a bucket")), "{message}");
     }

@@ -112,14 +112,12 @@ async fn error_response_is_reduced_to_its_status_code_and_message() {
 fn invalid_settings_suggest_a_fix() {
     let http = AmazonS3Builder::new().with_endpoint("http://127.0.0.1:9000");
     let cases = [
-        (AmazonS3Builder::new(), "", "s3://BUCKET/PREFIX"),
-        (AmazonS3Builder::new(), "two words", "s3://BUCKET/PREFIX"),
-        (AmazonS3Builder::new().with_region("eu west"), "backups", "AWS_REGION"),
-        (AmazonS3Builder::new().with_endpoint("minio"), "backups", "https://HOST:PORT"),
-        (http, "backups", "AWS_ALLOW_HTTP=true"),
+        (AmazonS3Builder::new().with_region("eu west"), "AWS_REGION"),
+        (AmazonS3Builder::new().with_endpoint("minio"), "https://HOST:PORT"),
+        (http, "AWS_ALLOW_HTTP=true"),
     ];
-    for (settings, bucket, remedy) in cases {
-        let error = open(settings, bucket).unwrap_err();
+    for (settings, remedy) in cases {
+        let error = open(settings, "backups").unwrap_err();
         assert!(error.contains(remedy), "{error}");
     }
 }

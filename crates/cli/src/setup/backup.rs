@@ -91,12 +91,7 @@ fn target(text: &str) -> Result<String, Failure> {
         let message = format!("--archive-url is {redacted}, and must have neither credentials nor a query");
         return Err(Failure::usage(message).hint("give the nodes credentials through the AWS_ variables"));
     }
-    let target =
-        Target::normalize(text).map_err(|error| Failure::usage(format!("--archive-url: {error}")))?;
-    if target == "s3:" || target.starts_with("s3:///") {
-        return Err(Failure::usage(format!("--archive-url is {text}, which names no bucket")));
-    }
-    Ok(target)
+    Target::normalize(text).map_err(|error| Failure::usage(format!("--archive-url: {error}")))
 }
 
 /// Reads and validates a key. A different key in `dirs` may be the only one that decrypts the archive.
