@@ -62,3 +62,19 @@ async fn archive_in_directory_with_mistyped_name_is_opened_by_explicit_path() {
         assert!(error.contains("start it with ./"), "{error}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn aws_credential_with_line_break_is_trimmed_or_named() {
+    let dir = tempfile::tempdir().unwrap();
+    let endpoint = format!("http://{}", free_addr());
+    let names = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
+    for name in names {
+        // With a usable credential, the request reaches the closed port.
+        for (value, expected) in [("hunter2\r\n", "refused"), ("hunter2\nx", name)] {
+            let mut command = kvorum(dir.path(), "restore --from s3://backups/kvorum --dry-run");
+            command.env("AWS_ENDPOINT_URL", &endpoint).env("AWS_ALLOW_HTTP", "true");
+            let error = failure(command.envs(names.map(|name| (name, "valid"))).env(name, value)).await;
+            assert!(error.contains(expected) && !error.contains("hunter2"), "{name}={value:?}: {error}");
+        }
+    }
+}

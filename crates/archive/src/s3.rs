@@ -4,6 +4,8 @@
 //! uses the same TLS setup as Kvorum's other clients, ring and the system's CAs, regardless of the
 //! process-wide default.
 
+mod settings;
+
 use std::error::Error;
 use std::time::Duration;
 
@@ -12,6 +14,8 @@ use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::client::{HttpClient, HttpConnector};
 use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, RetryConfig};
 use reqwest::Url;
+
+pub(crate) use self::settings::Settings;
 
 /// Connect timeout. The target counts as unreachable after three attempts.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -23,7 +27,8 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(8);
 ///
 /// # Errors
 /// A message that says which setting is invalid, and how to fix it.
-pub(crate) fn open(settings: AmazonS3Builder, bucket: &str) -> Result<AmazonS3, String> {
+pub(crate) fn open(settings: Settings, bucket: &str) -> Result<AmazonS3, String> {
+    let settings = settings.builder;
     if let Some(region) = settings.get_config_value(&AmazonS3ConfigKey::Region)
         && !is_plain(&region)
     {

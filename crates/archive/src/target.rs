@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use data_encoding::HEXLOWER;
-use object_store::aws::AmazonS3Builder;
 use object_store::path::Path as ObjectPath;
 use reqwest::Url;
 use ring::rand::{SystemRandom, generate};
@@ -90,7 +89,8 @@ impl Target {
         let invalid_location = |reason| ArchiveError::Location { location: redacted.clone(), reason };
         let objects = match Location::parse(location).map_err(invalid_location)? {
             Location::Bucket(bucket, prefix) => {
-                let store = s3::open(AmazonS3Builder::from_env(), bucket).map_err(invalid_location)?;
+                let settings = s3::Settings::from_variables(std::env::vars_os()).map_err(invalid_location)?;
+                let store = s3::open(settings, bucket).map_err(invalid_location)?;
                 Objects::new(Box::new(store), prefix, &redacted, None, key)
             }
             Location::Directory(path) => {

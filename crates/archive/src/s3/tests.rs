@@ -11,14 +11,21 @@ use crate::error::ArchiveError;
 use crate::object_io::Objects;
 use crate::target::Target;
 
-/// Returns settings for a local server.
-fn settings(addr: &str) -> AmazonS3Builder {
-    let settings = AmazonS3Builder::new().with_access_key_id("id").with_secret_access_key("secret");
-    settings.with_endpoint(format!("http://{addr}")).with_allow_http(true)
+/// Returns settings for a local server, overridden by the variables in `more`.
+fn settings(addr: &str, more: &[(&str, &str)]) -> Settings {
+    let endpoint = format!("http://{addr}");
+    let variables = [
+        ("AWS_ACCESS_KEY_ID", "id"),
+        ("AWS_SECRET_ACCESS_KEY", "secret"),
+        ("AWS_ENDPOINT_URL", endpoint.as_str()),
+        ("AWS_ALLOW_HTTP", "true"),
+    ];
+    let variables = variables.into_iter().chain(more.iter().copied());
+    Settings::from_variables(variables.map(|(name, value)| (name.into(), value.into()))).unwrap()
 }
 
 fn target(addr: &str) -> Target {
-    let store = open(settings(addr), "backups").unwrap();
+    let store = open(settings(addr, &[]), "backups").unwrap();
     let root = ObjectPath::from("kv");
     Target::new(Objects::new(Box::new(store), root, "s3://backups/kv", None, None))
 }
@@ -110,14 +117,12 @@ async fn error_response_is_reduced_to_its_status_code_and_message() {
 
 #[test]
 fn invalid_settings_suggest_a_fix() {
-    let http = AmazonS3Builder::new().with_endpoint("http://127.0.0.1:9000");
-    let cases = [
-        (AmazonS3Builder::new().with_region("eu west"), "AWS_REGION"),
-        (AmazonS3Builder::new().with_endpoint("minio"), "https://HOST:PORT"),
-        (http, "AWS_ALLOW_HTTP=true"),
-    ];
-    for (settings, remedy) in cases {
-        let error = open(settings, "backups").unwrap_err();
+    for (variable, remedy) in [
+        (("AWS_REGION", "eu west"), "AWS_REGION"),
+        (("AWS_ENDPOINT_URL", "minio"), "https://HOST:PORT"),
+        (("AWS_ALLOW_HTTP", "false"), "AWS_ALLOW_HTTP=true"),
+    ] {
+        let error = open(settings("127.0.0.1:9000", &[variable]), "backups").unwrap_err();
         assert!(error.contains(remedy), "{error}");
     }
 }
