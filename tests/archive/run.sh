@@ -141,7 +141,9 @@ survives_outage() {
     local before
     before=$(failures)
     stop_proxy
-    change middle && save_state middle && until_true 'archiving fails during the outage' failed_since "$before" || return
+    # A request fails only after it has been retried for over a minute.
+    change middle && save_state middle &&
+        DEADLINE=$((DEADLINE + 120)) until_true 'archiving fails during the outage' failed_since "$before" || return
     change later || return
     start_proxy
     until_true 'the archive has caught up' is_archived middle

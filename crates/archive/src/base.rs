@@ -9,8 +9,9 @@ use object_store::MultipartUpload;
 use crate::archive::Archive;
 use crate::encryption::{ContentError, Decryptor, Encryptor};
 use crate::error::ArchiveError;
-use crate::object_io::{Objects, with_timeout};
+use crate::object_io::Objects;
 use crate::position::Position;
+use crate::timeouts::{BASE_TIMEOUT, within};
 
 /// Size of one part of a multipart upload. Some object stores require equal sizes for all but the last part.
 const PART_BYTES: usize = 16 << 20;
@@ -62,7 +63,7 @@ impl Archive {
     pub async fn write_base(&self, at: &Position) -> Result<BaseWriter, ArchiveError> {
         let objects = Arc::clone(&self.objects);
         let name = self.base_name(at);
-        let upload = objects.upload(&name).await?;
+        let upload = objects.upload(&name, PART_BYTES as u64).await?;
         let mut part = BytesMut::new();
         let encryptor = objects.encryptor(&name, &mut part);
         Ok(BaseWriter { objects, name, upload, encryptor, part, parts: 0, bytes: 0 })
@@ -123,8 +124,8 @@ impl BaseWriter {
     /// Aborts the upload and removes its parts.
     pub async fn abort(mut self) {
         // If this fails too, the parts are left to the bucket's lifecycle rules; they are not visible as an
-        // object.
-        let _ = with_timeout(0, self.upload.abort()).await;
+        // object. So it is not worth waiting for the end of an outage.
+        let _ = within(BASE_TIMEOUT, self.upload.abort()).await;
     }
 
     async fn complete(&mut self) -> Result<u64, ArchiveError> {
@@ -135,7 +136,7 @@ impl BaseWriter {
             self.send(last).await?;
         }
         // The target may have to fsync or assemble the whole object.
-        let completed = with_timeout(self.bytes, self.upload.complete()).await;
+        let completed = self.objects.with_timeout(self.bytes, self.upload.complete()).await;
         completed.map_err(|error| self.objects.store_error("finishing", &self.name, &error))?;
         Ok(self.bytes)
     }
@@ -153,7 +154,7 @@ impl BaseWriter {
 
     async fn send(&mut self, part: Bytes) -> Result<(), ArchiveError> {
         let bytes = part.len() as u64;
-        let sent = with_timeout(bytes, self.upload.put_part(part.into())).await;
+        let sent = self.objects.with_timeout(bytes, self.upload.put_part(part.into())).await;
         sent.map_err(|error| self.objects.store_error("writing", &self.name, &error))?;
         self.bytes += bytes;
         self.parts += 1;

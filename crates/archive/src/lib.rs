@@ -22,8 +22,9 @@
 //!   if it is interrupted.
 //! - **Input is untrusted.** Lengths are checked before allocating, and checksums before use. With a [`Key`],
 //!   each object is encrypted and bound to its name and cluster, and unencrypted objects are rejected.
-//! - **Every operation times out.** An unreachable target yields an error within tens of seconds, and
-//!   retrying is up to the caller.
+//! - **Every operation times out.** A request to a bucket is retried for over a minute while the server is
+//!   overloaded or the connection breaks. A wrong endpoint or credential fails at once, and a directory that
+//!   hangs within tens of seconds.
 
 mod archive;
 mod base;
@@ -43,6 +44,7 @@ mod target;
 mod test_restore;
 #[cfg(test)]
 mod tests;
+mod timeouts;
 
 pub use archive::{Archive, ChainEnd, RawSegment};
 pub use base::{BaseReader, BaseWriter};

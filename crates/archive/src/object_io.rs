@@ -7,7 +7,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, BoxStream};
@@ -22,11 +22,9 @@ use crate::encryption::{ContentError, Decryptor, Encryptor};
 use crate::error::ArchiveError;
 use crate::key::Key;
 use crate::position::StoredObject;
+use crate::s3::Bucket;
+use crate::timeouts::{BASE_TIMEOUT, attempt_timeout, bucket_timeout, within};
 
-/// Timeout of a request that transfers almost no data.
-const BASE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Minimum expected throughput of a target, by which timeouts grow with the transfer size.
-const MIN_BYTES_PER_SEC: u64 = 256 << 10;
 /// Listing a directory scans it up to the first match, and weeks of log are hundreds of thousands of files.
 /// That gets the timeout of a transfer of this size.
 const DIR_LISTING_BYTES: u64 = 32 << 20;
@@ -42,9 +40,16 @@ const RANGE_REQUEST_REMEDY: &str = "use a server that responds to range requests
                             copy the bucket to a directory and restore from there, since everything was \
                             written correctly";
 
+/// Where the objects are.
+enum Backend {
+    /// A directory, or memory in tests.
+    Local(Arc<dyn ObjectStore>),
+    Bucket(Box<Bucket>),
+}
+
 /// All objects under one prefix of a store, named by their paths relative to it.
 pub(crate) struct Objects {
-    store: Box<dyn ObjectStore>,
+    backend: Backend,
     /// The prefix; empty for the root of the store.
     root: ObjectPath,
     /// The target's location, for error messages.
@@ -68,7 +73,38 @@ impl Objects {
         dir: Option<PathBuf>,
         key: Option<Key>,
     ) -> Self {
-        Self { store, root, location: location.to_owned(), dir, key }
+        Self { backend: Backend::Local(Arc::from(store)), root, location: location.to_owned(), dir, key }
+    }
+
+    pub(crate) fn in_bucket(bucket: Bucket, root: ObjectPath, location: &str, key: Option<Key>) -> Self {
+        Self {
+            backend: Backend::Bucket(Box::new(bucket)),
+            root,
+            location: location.to_owned(),
+            dir: None,
+            key,
+        }
+    }
+
+    /// Returns the store for requests that transfer about `bytes` each.
+    fn store(&self, bytes: u64) -> Arc<dyn ObjectStore> {
+        match &self.backend {
+            Backend::Local(store) => Arc::clone(store),
+            Backend::Bucket(bucket) => Arc::new(bucket.store(bytes)),
+        }
+    }
+
+    /// Runs `work` with a timeout that allows for transferring `bytes`, and for the retries of a bucket.
+    pub(crate) async fn with_timeout<T>(
+        &self,
+        bytes: u64,
+        work: impl Future<Output = object_store::Result<T>>,
+    ) -> object_store::Result<T> {
+        let timeout = match self.backend {
+            Backend::Local(_) => attempt_timeout(bytes),
+            Backend::Bucket(_) => bucket_timeout(bytes),
+        };
+        within(timeout, work).await
     }
 
     pub(crate) fn location(&self) -> &str {
@@ -108,11 +144,17 @@ impl Objects {
     async fn put(&self, name: &str, content: Bytes, mode: PutMode) -> object_store::Result<()> {
         let path = self.path(name);
         let bytes = content.len() as u64;
-        with_timeout(bytes, self.store.put_opts(&path, content.into(), mode.into())).await.map(drop)
+        self.with_timeout(bytes, self.store(bytes).put_opts(&path, content.into(), mode.into()))
+            .await
+            .map(drop)
     }
 
-    /// Starts a multipart upload.
-    pub(crate) async fn upload(&self, name: &str) -> Result<Box<dyn MultipartUpload>, ArchiveError> {
+    /// Starts a multipart upload whose parts have about `part_bytes`.
+    pub(crate) async fn upload(
+        &self,
+        name: &str,
+        part_bytes: u64,
+    ) -> Result<Box<dyn MultipartUpload>, ArchiveError> {
         if let Some((root, (cluster, _))) = self.dir.as_ref().zip(name.split_once('/')) {
             // The first object of an archive is always a multipart upload.
             let dir = root.join(cluster);
@@ -123,15 +165,17 @@ impl Objects {
             })?;
         }
         let path = self.path(name);
-        let upload =
-            with_timeout(0, self.store.put_multipart_opts(&path, PutMultipartOptions::default())).await;
+        let upload = self
+            .with_timeout(0, self.store(part_bytes).put_multipart_opts(&path, PutMultipartOptions::default()))
+            .await;
         upload.map_err(|error| self.store_error("writing", name, &error))
     }
 
     /// Returns the size and `ETag` of an object.
     pub(crate) async fn head(&self, name: &str) -> Result<(u64, Option<String>), ArchiveError> {
         let path = self.path(name);
-        let found = with_timeout(0, self.store.get_opts(&path, GetOptions::new().with_head(true))).await;
+        let found =
+            self.with_timeout(0, self.store(0).get_opts(&path, GetOptions::new().with_head(true))).await;
         let found = found.map_err(|error| self.read_error(name, &error))?;
         Ok((found.meta.size, found.meta.e_tag))
     }
@@ -139,13 +183,13 @@ impl Objects {
     /// Reads a whole object of at most `max_bytes`.
     pub(crate) async fn read(&self, name: &str, max_bytes: u64) -> Result<Bytes, ArchiveError> {
         let path = self.path(name);
-        let found = with_timeout(0, self.store.get_opts(&path, GetOptions::default())).await;
+        let found = self.with_timeout(0, self.store(0).get_opts(&path, GetOptions::default())).await;
         let found = found.map_err(|error| self.read_error(name, &error))?;
         let size = found.meta.size;
         if size > max_bytes {
             return Err(self.content_error(name, ContentError::corrupt("it exceeds the maximum size")));
         }
-        with_timeout(size, found.bytes()).await.map_err(|error| self.read_error(name, &error))
+        self.with_timeout(size, found.bytes()).await.map_err(|error| self.read_error(name, &error))
     }
 
     /// Reads a byte range of an object, requiring the version with `etag` if given.
@@ -158,8 +202,8 @@ impl Objects {
         let path = self.path(name);
         let bytes = range.end.saturating_sub(range.start);
         let options = GetOptions::new().with_range(Some(range)).with_if_match(etag);
-        let read = async { self.store.get_opts(&path, options).await?.bytes().await };
-        let read = with_timeout(bytes, read).await.map_err(|error| self.read_error(name, &error))?;
+        let read = async { self.store(bytes).get_opts(&path, options).await?.bytes().await };
+        let read = self.with_timeout(bytes, read).await.map_err(|error| self.read_error(name, &error))?;
         if read.len() as u64 != bytes {
             return Err(self.content_error(name, ContentError::corrupt("it was truncated while being read")));
         }
@@ -170,15 +214,15 @@ impl Objects {
     pub(crate) fn list(&self, dir: &str, after: Option<&str>) -> Listing<'_> {
         let path = self.path(dir);
         let found = match after {
-            Some(after) => self.store.list_with_offset(Some(&path), &path.clone().join(after)),
-            None => self.store.list(Some(&path)),
+            Some(after) => self.store(0).list_with_offset(Some(&path), &path.clone().join(after)),
+            None => self.store(0).list(Some(&path)),
         };
         Listing { objects: self, dir: dir.to_owned(), prefix: format!("{path}/"), found }
     }
 
     /// Lists the top-level directories, in order.
     pub(crate) async fn list_dirs(&self) -> Result<Vec<String>, ArchiveError> {
-        let found = with_timeout(0, self.store.list_with_delimiter(Some(&self.root))).await;
+        let found = self.with_timeout(0, self.store(0).list_with_delimiter(Some(&self.root))).await;
         let found = found.map_err(|error| self.store_error("listing", "the clusters", &error))?;
         Ok(found.common_prefixes.iter().filter_map(|path| path.filename().map(str::to_owned)).collect())
     }
@@ -187,10 +231,10 @@ impl Objects {
     pub(crate) async fn remove(&self, objects: &[(String, u64)]) -> Result<Pruned, ArchiveError> {
         let paths = objects.iter().map(|(name, _)| Ok(self.path(name)));
         let paths: Vec<object_store::Result<ObjectPath>> = paths.collect();
-        let mut removed = self.store.delete_stream(stream::iter(paths).boxed());
+        let mut removed = self.store(0).delete_stream(stream::iter(paths).boxed());
         let mut pruned = Pruned::default();
         for (name, bytes) in objects {
-            match with_timeout(0, removed.try_next()).await {
+            match self.with_timeout(0, removed.try_next()).await {
                 Ok(Some(_)) => pruned.add(*bytes),
                 Ok(None) => break,
                 Err(object_store::Error::NotFound { .. }) => {}
@@ -341,7 +385,7 @@ impl Listing<'_> {
     pub(crate) async fn next(&mut self) -> Result<Option<(String, u64)>, ArchiveError> {
         loop {
             let bytes = if self.objects.dir.is_some() { DIR_LISTING_BYTES } else { 0 };
-            let found = with_timeout(bytes, self.found.try_next()).await;
+            let found = self.objects.with_timeout(bytes, self.found.try_next()).await;
             let found = found.map_err(|error| self.objects.store_error("listing", &self.dir, &error))?;
             let Some(found) = found else { return Ok(None) };
             if let Some(name) = found.location.as_ref().strip_prefix(&self.prefix) {
@@ -359,18 +403,6 @@ impl Listing<'_> {
         }
         Ok(None)
     }
-}
-
-/// Runs `work` with a timeout that allows for transferring `bytes`.
-pub(crate) async fn with_timeout<T>(
-    bytes: u64,
-    work: impl Future<Output = object_store::Result<T>>,
-) -> object_store::Result<T> {
-    let timeout = BASE_TIMEOUT + Duration::from_secs(bytes / MIN_BYTES_PER_SEC);
-    tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| {
-        let source = format!("timed out after {} seconds", timeout.as_secs()).into();
-        Err(object_store::Error::Generic { store: "archive", source })
-    })
 }
 
 /// Formats an error on one line, including its root cause, which is usually the actionable part.

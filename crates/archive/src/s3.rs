@@ -5,44 +5,66 @@
 //! process-wide default.
 
 mod settings;
+mod transport;
 
-use std::error::Error;
 use std::time::Duration;
 
-use kvorum_client_tls::{Tls, no_tls};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::client::{HttpClient, HttpConnector};
+use object_store::client::HttpConnector as _;
 use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, RetryConfig};
 use reqwest::Url;
 
 pub(crate) use self::settings::Settings;
+use self::transport::{Connector, SharedClient, is_truthy};
+use crate::timeouts::retry_timeout;
 
-/// Connect timeout. The target counts as unreachable after three attempts.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum number of retries of a request, and their total timeout.
-const MAX_RETRIES: usize = 2;
-const RETRY_TIMEOUT: Duration = Duration::from_secs(8);
+/// The delays between attempts. Each is random, up to `base` times the previous one, so a base of 2 would keep them short.
+const BACKOFF: BackoffConfig = BackoffConfig {
+    init_backoff: Duration::from_millis(100),
+    max_backoff: Duration::from_secs(3),
+    base: 4.0,
+};
 
-/// Builds the client for `bucket`. Sends no request.
-///
-/// # Errors
-/// A message that says which setting is invalid, and how to fix it.
-pub(crate) fn open(settings: Settings, bucket: &str) -> Result<AmazonS3, String> {
-    let settings = settings.builder;
-    if let Some(region) = settings.get_config_value(&AmazonS3ConfigKey::Region)
-        && !is_plain(&region)
-    {
-        return Err(format!("AWS_REGION is {region:?}, which is not a valid region"));
+/// A bucket, with the connections and the credentials for it.
+pub(crate) struct Bucket {
+    builder: AmazonS3Builder,
+}
+
+impl Bucket {
+    /// Validates the settings for the bucket `name`. Sends no request.
+    ///
+    /// # Errors
+    /// A message that says which setting is invalid, and how to fix it.
+    pub(crate) fn open(settings: Settings, name: &str) -> Result<Self, String> {
+        let Settings { builder } = settings;
+        if let Some(region) = builder.get_config_value(&AmazonS3ConfigKey::Region)
+            && !is_plain(&region)
+        {
+            return Err(format!("AWS_REGION is {region:?}, which is not a valid region"));
+        }
+        // Servers differ in their responses to bulk deletes, but all support single deletes.
+        let builder = with_endpoint(builder)?.with_bucket_name(name).with_disable_bulk_delete(true);
+
+        let connector = Connector::new()?;
+        let options = ClientOptions::new().with_allow_http(allows_http(&builder));
+        let client = connector.connect(&options).map_err(|error| error.to_string())?;
+
+        // The library chooses the source of the credentials while it builds a store.
+        let store = builder.clone().with_retry(retries(0)).with_http_connector(connector).build();
+        let credentials = store.map_err(|error| error.to_string())?.credentials().clone();
+        Ok(Self { builder: builder.with_credentials(credentials).with_http_connector(SharedClient(client)) })
     }
-    let retries = RetryConfig {
-        backoff: BackoffConfig { max_backoff: Duration::from_secs(2), ..BackoffConfig::default() },
-        max_retries: MAX_RETRIES,
-        retry_timeout: RETRY_TIMEOUT,
-    };
-    let settings = with_endpoint(settings)?.with_bucket_name(bucket).with_retry(retries);
-    // Servers differ in their responses to bulk deletes, but all support single deletes.
-    let settings = settings.with_disable_bulk_delete(true);
-    settings.with_http_connector(Connector).build().map_err(|error| error.to_string())
+
+    /// Returns a store for requests that transfer about `bytes` each, because the library sets the retries for a whole
+    /// store. This is cheap: all stores share their connections and credentials.
+    pub(crate) fn store(&self, bytes: u64) -> AmazonS3 {
+        let builder = self.builder.clone().with_retry(retries(bytes));
+        builder.build().expect("`open` has built a store with these settings")
+    }
+}
+
+fn retries(bytes: u64) -> RetryConfig {
+    RetryConfig { backoff: BACKOFF, max_retries: usize::MAX, retry_timeout: retry_timeout(bytes) }
 }
 
 /// Returns whether `text` has only characters that a bucket's or a region's name may have.
@@ -60,8 +82,7 @@ fn with_endpoint(settings: AmazonS3Builder) -> Result<AmazonS3Builder, String> {
     let url = url.ok_or_else(|| {
         format!("the endpoint {endpoint:?} (AWS_ENDPOINT_URL) is not a valid URL; use https://HOST:PORT")
     })?;
-    let allows_http = AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp);
-    if url.scheme() == "http" && !is_truthy(settings.get_config_value(&allows_http)) {
+    if url.scheme() == "http" && !allows_http(&settings) {
         return Err(format!(
             "the endpoint {url} does not use TLS, so data would be sent in plaintext; set \
              AWS_ALLOW_HTTP=true to allow that"
@@ -70,41 +91,8 @@ fn with_endpoint(settings: AmazonS3Builder) -> Result<AmazonS3Builder, String> {
     Ok(settings.with_config(AmazonS3ConfigKey::S3Endpoint, url.as_str().trim_end_matches('/')))
 }
 
-fn is_truthy(value: Option<String>) -> bool {
-    let words = ["1", "true", "on", "yes", "y"];
-    value.is_some_and(|value| words.iter().any(|word| value.eq_ignore_ascii_case(word)))
-}
-
-/// Builds the HTTP clients for the bucket and for credential providers.
-#[derive(Debug)]
-struct Connector;
-
-impl HttpConnector for Connector {
-    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let failed =
-            |source: Box<dyn Error + Send + Sync>| object_store::Error::Generic { store: "HTTP", source };
-        let allows_http = is_truthy(options.get_config_value(&ClientConfigKey::AllowHttp));
-        let tls = Tls::new().config(&["http/1.1"]);
-        // Plain HTTP works on a system without CA certificates.
-        let tls = if allows_http && matches!(tls, Err(kvorum_client_tls::Error::NoCa)) {
-            no_tls()
-        } else {
-            tls.map_err(|error| failed(error.into()))?
-        };
-        let client = reqwest::Client::builder()
-            .tls_backend_preconfigured(tls)
-            .https_only(!allows_http)
-            .connect_timeout(CONNECT_TIMEOUT)
-            // Objects must arrive as stored, without transparent decompression.
-            .no_gzip()
-            .no_brotli()
-            .no_zstd()
-            .no_deflate()
-            .user_agent(concat!("kvorum/", env!("CARGO_PKG_VERSION")))
-            .build()
-            .map_err(|error| failed(error.into()))?;
-        Ok(HttpClient::new(client))
-    }
+fn allows_http(settings: &AmazonS3Builder) -> bool {
+    is_truthy(settings.get_config_value(&AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp)))
 }
 
 #[cfg(test)]

@@ -90,8 +90,8 @@ impl Target {
         let objects = match Location::parse(location).map_err(invalid_location)? {
             Location::Bucket(bucket, prefix) => {
                 let settings = s3::Settings::from_variables(std::env::vars_os()).map_err(invalid_location)?;
-                let store = s3::open(settings, bucket).map_err(invalid_location)?;
-                Objects::new(Box::new(store), prefix, &redacted, None, key)
+                let bucket = s3::Bucket::open(settings, bucket).map_err(invalid_location)?;
+                Objects::in_bucket(bucket, prefix, &redacted, key)
             }
             Location::Directory(path) => {
                 let (store, path) = directory::open(&path).map_err(invalid_location)?;

@@ -9,7 +9,10 @@ use object_store::path::Path as ObjectPath;
 use super::*;
 use crate::error::ArchiveError;
 use crate::object_io::Objects;
+use crate::position::Position;
 use crate::target::Target;
+
+const CLUSTER: &str = "00000000000000ab";
 
 /// Returns settings for a local server, overridden by the variables in `more`.
 fn settings(addr: &str, more: &[(&str, &str)]) -> Settings {
@@ -25,20 +28,38 @@ fn settings(addr: &str, more: &[(&str, &str)]) -> Settings {
 }
 
 fn target(addr: &str) -> Target {
-    let store = open(settings(addr, &[]), "backups").unwrap();
-    let root = ObjectPath::from("kv");
-    Target::new(Objects::new(Box::new(store), root, "s3://backups/kv", None, None))
+    target_with(settings(addr, &[]))
+}
+
+fn target_with(settings: Settings) -> Target {
+    let bucket = Bucket::open(settings, "backups").unwrap();
+    Target::new(Objects::in_bucket(bucket, ObjectPath::from("kv"), "s3://backups/kv", None))
 }
 
 /// Starts a mock server with one bucket, which responds to range requests with 206, or incorrectly with 200.
 async fn server(supports_ranges: bool) -> MockServer {
+    MockServer::start(bucket(supports_ranges)).await
+}
+
+/// Starts a mock server with one bucket, which takes the step that `fault` returns instead of handling a request.
+async fn faulty_server(mut fault: impl FnMut(&Request) -> Option<Step> + Send + 'static) -> MockServer {
+    let mut handle = bucket(true);
+    MockServer::start(move |request| fault(request).unwrap_or_else(|| handle(request))).await
+}
+
+/// Returns the script of a bucket whose listings are empty, and whose multipart uploads have one part.
+fn bucket(supports_ranges: bool) -> impl FnMut(&Request) -> Step + Send + 'static {
     let mut objects: BTreeMap<String, Vec<u8>> = BTreeMap::new();
-    MockServer::start(move |request| {
+    move |request: &Request| {
         let path = request.target.split('?').next().unwrap().to_owned();
         match (request.method.as_str(), objects.get(&path)) {
             ("PUT", _) => {
                 objects.insert(path, request.body.clone());
                 Step::reply(200, "").with_header("etag", "\"1\"")
+            }
+            ("POST", _) => Step::reply(200, "<Result><UploadId>1</UploadId><ETag>1</ETag></Result>"),
+            ("GET", None) if request.target.contains("list-type") => {
+                Step::reply(200, "<ListBucketResult></ListBucketResult>")
             }
             ("GET", Some(object)) => {
                 let Some(first) = range_start(request) else {
@@ -55,8 +76,18 @@ async fn server(supports_ranges: bool) -> MockServer {
             }
             _ => Step::reply(404, ""),
         }
-    })
-    .await
+    }
+}
+
+fn s3_error(status: u16, code: &str, message: &str) -> Step {
+    Step::reply(status, format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>"))
+}
+
+async fn write_base(target: &Target) -> Result<u64, ArchiveError> {
+    let at = Position { index: 1, revision: 1, time_ms: 1 };
+    let mut base = target.archive(CLUSTER).write_base(&at).await?;
+    base.write("state".into()).await?;
+    base.finish().await
 }
 
 /// Returns the start of the requested range, which extends to the end of the object.
@@ -115,6 +146,75 @@ async fn error_response_is_reduced_to_its_status_code_and_message() {
     );
 }
 
+#[tokio::test]
+async fn request_is_retried_more_than_twice_even_if_it_is_the_first() {
+    let faults = [Step::Close, s3_error(503, "SlowDown", ""), s3_error(429, "TooManyRequests", "")];
+    let mut faults = faults.into_iter();
+    let server = faulty_server(move |_| faults.next()).await;
+    target(server.addr()).clusters().await.unwrap();
+    assert_eq!(server.requests().len(), 4);
+}
+
+#[tokio::test]
+async fn every_kind_of_request_is_retried() {
+    for fault in [s3_error(500, "InternalError", ""), Step::Close] {
+        let mut fails = false;
+        let server = faulty_server(move |_| {
+            fails = !fails;
+            fails.then(|| fault.clone())
+        })
+        .await;
+        let target = target(server.addr());
+        target.probe().await.unwrap();
+        target.clusters().await.unwrap();
+        write_base(&target).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn listing_and_multipart_upload_are_retried_if_their_response_breaks_off() {
+    let broken = Step::reply(200, "not a chunk").with_header("transfer-encoding", "chunked");
+    let mut fails = false;
+    let server = faulty_server(move |_| {
+        fails = !fails;
+        fails.then(|| broken.clone())
+    })
+    .await;
+    let target = target(server.addr());
+    target.clusters().await.unwrap();
+    write_base(&target).await.unwrap();
+}
+
+#[tokio::test]
+async fn refused_connection_is_retried_only_after_a_response() {
+    let server = MockServer::start(|_| Step::reply(200, "<ListBucketResult></ListBucketResult>")).await;
+    let addr = server.addr().to_owned();
+    let known = target(&addr);
+    known.clusters().await.unwrap();
+    drop(server);
+    while tokio::net::TcpStream::connect(addr.as_str()).await.is_ok() {
+        tokio::task::yield_now().await;
+    }
+
+    // A client that has never had a response gives up, while the other is still retrying.
+    let fresh = target(&addr);
+    let fresh_fails = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        fresh.clusters().await.unwrap_err()
+    };
+    tokio::select! {
+        result = known.clusters() => panic!("it gave up: {result:?}"),
+        _ = fresh_fails => {}
+    }
+}
+
+#[tokio::test]
+async fn rejected_credential_is_not_retried() {
+    let server = MockServer::start(|_| s3_error(403, "InvalidAccessKeyId", "")).await;
+    target(server.addr()).clusters().await.unwrap_err();
+    assert_eq!(server.requests().len(), 1);
+}
+
 #[test]
 fn invalid_settings_suggest_a_fix() {
     for (variable, remedy) in [
@@ -122,7 +222,7 @@ fn invalid_settings_suggest_a_fix() {
         (("AWS_ENDPOINT_URL", "minio"), "https://HOST:PORT"),
         (("AWS_ALLOW_HTTP", "false"), "AWS_ALLOW_HTTP=true"),
     ] {
-        let error = open(settings("127.0.0.1:9000", &[variable]), "backups").unwrap_err();
+        let error = Bucket::open(settings("127.0.0.1:9000", &[variable]), "backups").err().unwrap();
         assert!(error.contains(remedy), "{error}");
     }
 }
