@@ -154,7 +154,15 @@ impl BaseWriter {
 
     async fn send(&mut self, part: Bytes) -> Result<(), ArchiveError> {
         let bytes = part.len() as u64;
-        let sent = self.objects.with_timeout(bytes, self.upload.put_part(part.into())).await;
+        let mut sent = self.objects.with_timeout(bytes, self.upload.put_part(part.clone().into())).await;
+
+        // Whether parts have checksums is fixed when an upload starts.
+        if self.parts == 0 && sent.as_ref().is_err_and(|error| self.objects.enable_checksums_after(error)) {
+            let _ = within(BASE_TIMEOUT, self.upload.abort()).await;
+            self.upload = self.objects.upload(&self.name, PART_BYTES as u64).await?;
+            sent = self.objects.with_timeout(bytes, self.upload.put_part(part.into())).await;
+        }
+
         sent.map_err(|error| self.objects.store_error("writing", &self.name, &error))?;
         self.bytes += bytes;
         self.parts += 1;

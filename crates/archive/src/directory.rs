@@ -2,11 +2,13 @@
 
 use std::fs::{self, DirBuilder, DirEntry, File};
 use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use object_store::local::LocalFileSystem;
+
+use crate::diagnosis::OWNER_REMEDY;
 
 /// An unfinished upload that has not been written to for this long is considered abandoned.
 const ABANDONED_UPLOAD_AGE: Duration = Duration::from_secs(86_400);
@@ -18,10 +20,31 @@ const ABANDONED_UPLOAD_AGE: Duration = Duration::from_secs(86_400);
 /// A message that says why the directory cannot be used.
 pub(crate) fn open(path: &Path) -> Result<(LocalFileSystem, PathBuf), String> {
     let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    let path = created.and_then(|()| fs::canonicalize(path));
-    let path = path.map_err(|error| format!("failed to open or create the directory: {error}"))?;
+    let path = created.and_then(|()| fs::canonicalize(path)).map_err(|error| {
+        let reason = format!("failed to open or create the directory: {error}");
+        if error.kind() == io::ErrorKind::PermissionDenied {
+            format!("{}; {OWNER_REMEDY}", with_owner(reason, path))
+        } else {
+            reason
+        }
+    })?;
     let store = LocalFileSystem::new_with_prefix(&path).map_err(|error| error.to_string())?;
     Ok((store.with_fsync(true), path))
+}
+
+/// Returns whether `path` is a directory, or may be one that this user cannot reach.
+pub(crate) fn may_exist(path: &Path) -> bool {
+    fs::metadata(path)
+        .map_or_else(|error| error.kind() == io::ErrorKind::PermissionDenied, |found| found.is_dir())
+}
+
+/// Adds to `reason` who owns the file or directory that denies access to `path`: the last one that can be examined.
+pub(crate) fn with_owner(reason: String, path: &Path) -> String {
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    let found = path.ancestors().find_map(|path| Some((path, fs::metadata(path).ok()?)));
+    let Some((path, metadata)) = found else { return reason };
+    let mode = metadata.mode() & 0o777;
+    format!("{reason}; {} belongs to user ID {}, and has mode {mode:04o}", path.display(), metadata.uid())
 }
 
 /// Creates the directory of one archive with mode 0700, unless it exists. The target directory around it may

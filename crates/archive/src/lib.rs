@@ -30,6 +30,7 @@ mod archive;
 mod base;
 mod catalog;
 mod chain;
+mod diagnosis;
 mod directory;
 mod encryption;
 mod error;

@@ -1,6 +1,5 @@
 //! Object store access: writes, lists, reads and deletes the objects of a target, each with a timeout.
 
-use std::error::Error;
 use std::fmt;
 use std::fs;
 use std::io;
@@ -12,11 +11,11 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use kvorum_client_tls::describe_network_error;
 use object_store::path::Path as ObjectPath;
 use object_store::{GetOptions, MultipartUpload, ObjectMeta, ObjectStore, PutMode, PutMultipartOptions};
 
 use crate::catalog::Pruned;
+use crate::diagnosis::{bucket_remedy, directory_remedy, format_error, io_error_kind, is_missing_object};
 use crate::directory;
 use crate::encryption::{ContentError, Decryptor, Encryptor};
 use crate::error::ArchiveError;
@@ -28,17 +27,6 @@ use crate::timeouts::{BASE_TIMEOUT, attempt_timeout, bucket_timeout, within};
 /// Listing a directory scans it up to the first match, and weeks of log are hundreds of thousands of files.
 /// That gets the timeout of a transfer of this size.
 const DIR_LISTING_BYTES: u64 = 32 << 20;
-
-/// Text of the `object_store` error for a server that responds to a range request with 200 instead of 206.
-const NON_PARTIAL_RESPONSE: &str = "non-partial response";
-/// How `object_store` starts its messages about a failed request, and about an error response. Their types are private.
-const FAILED_REQUEST: &str = "Error performing ";
-const ERROR_RESPONSE: &str = "Server returned non-2xx status code: ";
-/// Marks its messages about a failed connection, as in the middle of a response.
-const HTTP_ERROR: &str = "HTTP error: ";
-const RANGE_REQUEST_REMEDY: &str = "use a server that responds to range requests with 206; until then, you can \
-                            copy the bucket to a directory and restore from there, since everything was \
-                            written correctly";
 
 /// Where the objects are.
 enum Backend {
@@ -142,11 +130,25 @@ impl Objects {
     }
 
     async fn put(&self, name: &str, content: Bytes, mode: PutMode) -> object_store::Result<()> {
+        match self.put_once(name, content.clone(), mode.clone()).await {
+            Err(error) if self.enable_checksums_after(&error) => self.put_once(name, content, mode).await,
+            put => put,
+        }
+    }
+
+    async fn put_once(&self, name: &str, content: Bytes, mode: PutMode) -> object_store::Result<()> {
         let path = self.path(name);
         let bytes = content.len() as u64;
-        self.with_timeout(bytes, self.store(bytes).put_opts(&path, content.into(), mode.into()))
-            .await
-            .map(drop)
+        let store = self.store(bytes);
+        self.with_timeout(bytes, store.put_opts(&path, content.into(), mode.into())).await.map(drop)
+    }
+
+    /// Sends checksums from now on if `error` asks for them. Returns whether it does, so that the write is worth repeating.
+    pub(crate) fn enable_checksums_after(&self, error: &object_store::Error) -> bool {
+        match &self.backend {
+            Backend::Local(_) => false,
+            Backend::Bucket(bucket) => bucket.enable_checksums_after(error),
+        }
     }
 
     /// Starts a multipart upload whose parts have about `part_bytes`.
@@ -160,9 +162,7 @@ impl Objects {
             let dir = root.join(cluster);
             let created: io::Result<()> =
                 self.run_blocking(name, move || directory::create_private(&dir)).await?;
-            created.map_err(|error| {
-                self.operation_error("creating the directory of", name, error.to_string())
-            })?;
+            created.map_err(|error| self.io_error("creating the directory of", name, error))?;
         }
         let path = self.path(name);
         let upload = self
@@ -249,8 +249,7 @@ impl Objects {
         let Some(path) = self.dir.as_ref().map(|root| root.join(dir)) else { return Ok(()) };
         let removed: io::Result<()> =
             self.run_blocking(dir, move || directory::remove_unfinished(&path)).await?;
-        removed
-            .map_err(|error| self.operation_error("removing unfinished uploads in", dir, error.to_string()))
+        removed.map_err(|error| self.io_error("removing unfinished uploads in", dir, error))
     }
 
     /// Returns the device and inode numbers of the store's directory, or `None` for a bucket.
@@ -258,16 +257,16 @@ impl Objects {
         let Some(path) = self.dir.clone() else { return Ok(None) };
         let action = "accessing";
         let name = "the directory";
-        let stat = move || {
-            let found = fs::metadata(path).map_err(|error| error.to_string())?;
+        let stat = move || -> io::Result<(u64, u64)> {
+            let found = fs::metadata(path)?;
             if !found.is_dir() {
-                return Err("not a directory".to_owned());
+                return Err(io::ErrorKind::NotADirectory.into());
             }
             Ok((found.dev(), found.ino()))
         };
         let result = tokio::time::timeout(BASE_TIMEOUT, self.run_blocking(name, stat)).await;
-        let found = result.unwrap_or_else(|_| Ok(Err("timed out".to_owned())))?;
-        found.map(Some).map_err(|reason| self.operation_error(action, name, reason))
+        let found = result.unwrap_or_else(|_| Ok(Err(io::ErrorKind::TimedOut.into())))?;
+        found.map(Some).map_err(|error| self.io_error(action, name, error))
     }
 
     /// Returns the bytes to store for `content`, encrypted if there is a key.
@@ -311,7 +310,9 @@ impl Objects {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ArchiveError> {
         let done = tokio::task::spawn_blocking(work).await;
-        done.map_err(|error| self.operation_error("processing", name, error.to_string()))
+        done.map_err(|error| {
+            self.error("processing", name, error.to_string(), "try again, and report a bug if it persists")
+        })
     }
 
     /// Converts a content error into an [`ArchiveError`] for object `name`.
@@ -325,43 +326,43 @@ impl Objects {
         }
     }
 
-    /// Converts an object store error into an [`ArchiveError::Store`].
+    /// Converts an object store error into an [`ArchiveError::Store`], with the remedy for its cause.
     pub(crate) fn store_error(
         &self,
         action: &'static str,
         name: &str,
         error: &object_store::Error,
     ) -> ArchiveError {
-        self.operation_error(action, name, format_error(error))
+        let mut reason = format_error(error);
+        let Some(dir) = &self.dir else { return self.error(action, name, reason, bucket_remedy(error)) };
+        if io_error_kind(error) == Some(io::ErrorKind::PermissionDenied) {
+            reason = directory::with_owner(reason, &dir.join(name));
+        }
+        self.error(action, name, reason, directory_remedy(error))
     }
 
-    /// Builds an [`ArchiveError::Store`] from a reason, with the fix that suits the backend.
+    fn io_error(&self, action: &'static str, name: &str, error: io::Error) -> ArchiveError {
+        self.store_error(
+            action,
+            name,
+            &object_store::Error::Generic { store: "archive", source: error.into() },
+        )
+    }
+
+    /// Builds an [`ArchiveError::Store`] for an operation that has succeeded, but with the wrong result.
     pub(crate) fn operation_error(&self, action: &'static str, name: &str, reason: String) -> ArchiveError {
-        let remedy = if self.dir.is_some() {
-            "check that the directory is mounted and writable, has free space, and supports hard links"
-        } else {
-            "check that the bucket is reachable from here, and that the credentials (AWS_* variables or \
-             instance role) allow listing, reading, writing and deleting in it"
-        };
-        let target = self.location.clone();
-        let object = name.to_owned();
-        ArchiveError::Store { target, action, object, reason, remedy }
+        self.error(action, name, reason, "check the target's server, and any cache or proxy in front of it")
     }
 
     fn read_error(&self, name: &str, error: &object_store::Error) -> ArchiveError {
-        let target = self.location.clone();
-        let object = name.to_owned();
-        if matches!(error, object_store::Error::NotFound { .. }) {
-            return ArchiveError::Missing { target, object };
+        if is_missing_object(error) {
+            return ArchiveError::Missing { target: self.location.clone(), object: name.to_owned() };
         }
-        let reason = format_error(error);
-        // The message about a local file has its path.
-        if self.dir.is_none() && reason.contains(NON_PARTIAL_RESPONSE) {
-            let action = "reading a range of";
-            let remedy = RANGE_REQUEST_REMEDY;
-            return ArchiveError::Store { target, action, object, reason, remedy };
-        }
-        self.operation_error("reading", name, reason)
+        self.store_error("reading", name, error)
+    }
+
+    fn error(&self, action: &'static str, name: &str, reason: String, remedy: &'static str) -> ArchiveError {
+        ArchiveError::Store { target: self.location.clone(), action, object: name.to_owned(), reason, remedy }
     }
 
     fn path(&self, name: &str) -> ObjectPath {
@@ -405,51 +406,30 @@ impl Listing<'_> {
     }
 }
 
-/// Formats an error on one line, including its root cause, which is usually the actionable part.
-fn format_error(error: &object_store::Error) -> String {
-    // The `Generic` variant only adds the store's name to its source.
-    let mut reason = if let object_store::Error::Generic { source, .. } = error {
-        source.to_string()
-    } else {
-        error.to_string()
-    };
-    // A listing has the prefix twice. The method and the URL follow the last.
-    let failed_request = reason.rsplit_once(FAILED_REQUEST).and_then(|(_, rest)| rest.split_once(" in "));
-    if let Some((request, _)) = failed_request {
-        // The rest of that message is the retry policy, which would bury the cause.
-        let cause = describe_network_error(error);
-        reason = format!("{request}: {}", describe_response(&cause).unwrap_or(cause));
-    } else if reason.contains(HTTP_ERROR) {
-        reason = describe_network_error(error);
-    } else {
-        let mut cause: &dyn Error = error;
-        while let Some(source) = cause.source() {
-            cause = source;
-        }
-        let cause = cause.to_string();
-        if !reason.contains(&cause) {
-            reason = format!("{reason}: {cause}");
+#[cfg(test)]
+mod tests {
+    use object_store::memory::InMemory;
+
+    use super::*;
+
+    #[test]
+    fn directory_error_has_the_remedy_for_its_cause() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = Some(dir.path().to_owned());
+        let objects = Objects::new(Box::new(InMemory::new()), ObjectPath::default(), "share", path, None);
+        let owner =
+            format!("{} belongs to user ID {}", dir.path().display(), fs::metadata(&dir).unwrap().uid());
+        let cases = [
+            (io::ErrorKind::PermissionDenied, owner.as_str()),
+            (io::ErrorKind::StorageFull, "free space"),
+            (io::ErrorKind::ReadOnlyFilesystem, "writable"),
+            (io::ErrorKind::StaleNetworkFileHandle, "is mounted"),
+        ];
+        for (kind, _) in cases {
+            let error = objects.io_error("reading", "a/b", kind.into()).to_string();
+            for (other, remedy) in cases {
+                assert_eq!(error.contains(remedy), other == kind, "{error}");
+            }
         }
     }
-    reason.replace(['\r', '\n'], " ")
-}
-
-/// Reduces `object_store`'s message about an error response to the status, and S3's error code and message.
-/// Returns `None` if `message` is about anything else.
-fn describe_response(message: &str) -> Option<String> {
-    let (status, body) = message.strip_prefix(ERROR_RESPONSE)?.split_once(": ")?;
-    let code = between(body, "<Code>", "</Code>");
-    let explanation = between(body, "<Message>", "</Message>");
-    let details = match (code, explanation) {
-        (Some(code), Some(explanation)) => format!(" ({code}: {explanation})"),
-        _ if body.is_empty() => String::new(),
-        _ => format!(" ({body})"),
-    };
-    Some(format!("the server responded with {status}{details}"))
-}
-
-/// Returns the text between the first `start` and the next `end`.
-fn between<'a>(text: &'a str, start: &str, end: &str) -> Option<&'a str> {
-    let (_, rest) = text.split_once(start)?;
-    rest.split_once(end).map(|(found, _)| found)
 }

@@ -1,21 +1,27 @@
 //! The backend for S3 and S3-compatible servers.
 //!
 //! Region, endpoint and credentials come from the `AWS_*` variables or the instance role. The HTTP client
-//! uses the same TLS setup as Kvorum's other clients, ring and the system's CAs, regardless of the
-//! process-wide default.
+//! uses the same TLS setup as Kvorum's other clients, regardless of the process-wide default: ring, and the
+//! CAs in `AWS_CA_BUNDLE` or else the system's.
 
 mod settings;
 mod transport;
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use async_trait::async_trait;
+use object_store::aws::{
+    AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, AwsCredential, AwsCredentialProvider, Checksum,
+};
 use object_store::client::HttpConnector as _;
-use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, RetryConfig};
+use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, CredentialProvider, RetryConfig};
 use reqwest::Url;
 
 pub(crate) use self::settings::Settings;
 use self::transport::{Connector, SharedClient, is_truthy};
+use crate::diagnosis::{NoCredentials, demands_checksum};
 use crate::timeouts::retry_timeout;
 
 /// The delays between attempts. Each is random, up to `base` times the previous one, so a base of 2 would keep them short.
@@ -28,6 +34,8 @@ const BACKOFF: BackoffConfig = BackoffConfig {
 /// A bucket, with the connections and the credentials for it.
 pub(crate) struct Bucket {
     builder: AmazonS3Builder,
+    /// Whether the bucket has asked for checksums. They are not sent otherwise, because some servers reject them.
+    needs_checksums: AtomicBool,
 }
 
 impl Bucket {
@@ -36,7 +44,7 @@ impl Bucket {
     /// # Errors
     /// A message that says which setting is invalid, and how to fix it.
     pub(crate) fn open(settings: Settings, name: &str) -> Result<Self, String> {
-        let Settings { builder } = settings;
+        let Settings { builder, ca_bundle } = settings;
         if let Some(region) = builder.get_config_value(&AmazonS3ConfigKey::Region)
             && !is_plain(&region)
         {
@@ -45,21 +53,52 @@ impl Bucket {
         // Servers differ in their responses to bulk deletes, but all support single deletes.
         let builder = with_endpoint(builder)?.with_bucket_name(name).with_disable_bulk_delete(true);
 
-        let connector = Connector::new()?;
+        let connector = Connector::new(ca_bundle)?;
         let options = ClientOptions::new().with_allow_http(allows_http(&builder));
         let client = connector.connect(&options).map_err(|error| error.to_string())?;
 
         // The library chooses the source of the credentials while it builds a store.
         let store = builder.clone().with_retry(retries(0)).with_http_connector(connector).build();
-        let credentials = store.map_err(|error| error.to_string())?.credentials().clone();
-        Ok(Self { builder: builder.with_credentials(credentials).with_http_connector(SharedClient(client)) })
+        let store = store.map_err(|error| error.to_string())?;
+        let credentials = Arc::new(Credentials(Arc::clone(store.credentials())));
+        let builder = builder.with_credentials(credentials).with_http_connector(SharedClient(client));
+        Ok(Self { builder, needs_checksums: AtomicBool::new(false) })
     }
 
     /// Returns a store for requests that transfer about `bytes` each, because the library sets the retries for a whole
     /// store. This is cheap: all stores share their connections and credentials.
     pub(crate) fn store(&self, bytes: u64) -> AmazonS3 {
-        let builder = self.builder.clone().with_retry(retries(bytes));
+        let mut builder = self.builder.clone().with_retry(retries(bytes));
+        if self.needs_checksums.load(Ordering::Relaxed) {
+            builder = builder.with_checksum_algorithm(Checksum::SHA256);
+        }
         builder.build().expect("`open` has built a store with these settings")
+    }
+
+    /// Makes all later stores send checksums if `error` asks for them, and returns whether it does. An algorithm that
+    /// the operator has chosen stays.
+    pub(crate) fn enable_checksums_after(&self, error: &object_store::Error) -> bool {
+        let is_chosen = self.builder.get_config_value(&AmazonS3ConfigKey::Checksum).is_some();
+        let enables = demands_checksum(error) && !is_chosen;
+        self.needs_checksums.fetch_or(enables, Ordering::Relaxed);
+        enables
+    }
+}
+
+/// Marks the errors of a credential provider, which would otherwise look like those of the bucket.
+#[derive(Debug)]
+struct Credentials(AwsCredentialProvider);
+
+#[async_trait]
+impl CredentialProvider for Credentials {
+    type Credential = AwsCredential;
+
+    async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
+        let credential = self.0.get_credential().await;
+        credential.map_err(|error| object_store::Error::Generic {
+            store: "S3",
+            source: Box::new(NoCredentials(error)),
+        })
     }
 }
 

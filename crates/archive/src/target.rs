@@ -34,11 +34,11 @@ enum Location<'a> {
 
 impl Target {
     /// Returns whether `text` names a bucket or an existing directory, rather than a file. For a mistyped
-    /// one, [`Self::open`] then says what is wrong.
+    /// or inaccessible one, [`Self::open`] then says what is wrong.
     pub fn is_target(text: &str) -> bool {
         match Location::parse(text) {
             Ok(Location::Bucket(..)) => true,
-            Ok(Location::Directory(path)) => path.is_dir(),
+            Ok(Location::Directory(path)) => directory::may_exist(&path),
             Err(_) => text.starts_with("s3:") || Path::new(text).is_dir(),
         }
     }

@@ -1,6 +1,7 @@
 //! Reads the `AWS_*` variables.
 
 use std::ffi::{OsStr, OsString};
+use std::path::PathBuf;
 
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 
@@ -8,6 +9,8 @@ use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 #[derive(Default)]
 pub(crate) struct Settings {
     pub(super) builder: AmazonS3Builder,
+    /// The file with the CAs to trust instead of the system's.
+    pub(super) ca_bundle: Option<PathBuf>,
 }
 
 impl Settings {
@@ -22,6 +25,12 @@ impl Settings {
         let mut settings = Self::default();
         for (name, value) in variables {
             let Some(name) = name.to_str().filter(|name| name.starts_with("AWS_")) else { continue };
+            if name == "AWS_CA_BUNDLE" {
+                let file = trim(name, &value)?;
+                settings.ca_bundle = (!file.is_empty()).then(|| PathBuf::from(file));
+                continue;
+            }
+
             let Ok(key) = name.to_ascii_lowercase().parse::<AmazonS3ConfigKey>() else { continue };
             let value = trim(name, &value)?;
             // An empty token would be sent as a header.

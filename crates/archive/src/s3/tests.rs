@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::TcpListener;
 
-use kvorum_mock_server::{MockServer, Request, Step};
+use kvorum_mock_server::{MockServer, Request, Step, TlsProxy, TlsSettings};
 use object_store::path::Path as ObjectPath;
 
 use super::*;
@@ -215,12 +215,90 @@ async fn rejected_credential_is_not_retried() {
     assert_eq!(server.requests().len(), 1);
 }
 
+#[tokio::test]
+async fn error_response_has_the_remedy_for_its_cause() {
+    let cases = [
+        (403, "AccessDenied", "s3:PutObject"),
+        (403, "SignatureDoesNotMatch", "AWS_SECRET_ACCESS_KEY"),
+        (403, "RequestTimeTooSkewed", "clock"),
+        (400, "ExpiredToken", "AWS_SESSION_TOKEN"),
+        (400, "AuthorizationHeaderMalformed", "AWS_REGION"),
+        (301, "PermanentRedirect", "AWS_REGION"),
+        (404, "NoSuchBucket", "create the bucket"),
+    ];
+    for (status, code, expected) in cases {
+        let server = MockServer::start(move |_| s3_error(status, code, "")).await;
+        let at = Position { index: 1, revision: 1, time_ms: 1 };
+        let target = target(server.addr());
+        let error = target.clusters().await.unwrap_err().to_string();
+        for (_, _, remedy) in cases {
+            assert_eq!(error.contains(remedy), remedy == expected, "{error}");
+        }
+        let error = target.archive(CLUSTER).write_base(&at).await.unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn missing_role_is_not_retried_and_names_the_variables() {
+    let server = MockServer::start(|_| Step::reply(404, "")).await;
+    let url = format!("http://{}", server.addr());
+    // The mock also stands in for the metadata service.
+    let variables = [
+        ("AWS_METADATA_ENDPOINT", url.as_str()),
+        ("AWS_ENDPOINT_URL", url.as_str()),
+        ("AWS_ALLOW_HTTP", "true"),
+    ];
+    let settings =
+        Settings::from_variables(variables.map(|(name, value)| (name.into(), value.into()))).unwrap();
+    let error = target_with(settings).clusters().await.unwrap_err().to_string();
+    assert!(error.contains("AWS_ACCESS_KEY_ID") && error.contains("export-credentials"), "{error}");
+    assert_eq!(server.requests().len(), 1);
+}
+
+#[tokio::test]
+async fn ca_bundle_is_trusted_and_suggested() {
+    let server = server(true).await;
+    let proxy = TlsProxy::start(server.addr(), TlsSettings::default()).await;
+    let other = TlsProxy::start(server.addr(), TlsSettings::default()).await;
+    let endpoint = format!("https://{}", proxy.addr());
+    let trusting = |ca: &TlsProxy| {
+        let file = ca.ca();
+        let variables = [("AWS_ENDPOINT_URL", endpoint.as_str()), ("AWS_CA_BUNDLE", file.to_str().unwrap())];
+        target_with(settings(proxy.addr(), &variables))
+    };
+    trusting(&proxy).probe().await.unwrap();
+    let error = trusting(&other).probe().await.unwrap_err().to_string();
+    assert!(error.contains("set AWS_CA_BUNDLE"), "{error}");
+}
+
+#[tokio::test]
+async fn checksums_are_sent_only_to_a_bucket_that_demands_them() {
+    let has_checksum = |request: &Request| request.header("x-amz-checksum-sha256").is_some();
+    let locked = faulty_server(move |request| {
+        let message = "Content-MD5 OR x-amz-checksum- HTTP header is required with Object Lock parameters";
+        (request.method == "PUT" && !has_checksum(request)).then(|| s3_error(400, "InvalidRequest", message))
+    })
+    .await;
+    let ordinary = server(true).await;
+
+    // Either kind of write may be the first.
+    for addr in [locked.addr(), ordinary.addr()] {
+        target(addr).probe().await.unwrap();
+        write_base(&target(addr)).await.unwrap();
+    }
+    let last_start = locked.requests().into_iter().rfind(|request| request.target.contains("?uploads"));
+    assert_eq!(last_start.unwrap().header("x-amz-checksum-algorithm"), Some("SHA256"));
+    assert!(!ordinary.requests().iter().any(has_checksum));
+}
+
 #[test]
 fn invalid_settings_suggest_a_fix() {
     for (variable, remedy) in [
         (("AWS_REGION", "eu west"), "AWS_REGION"),
         (("AWS_ENDPOINT_URL", "minio"), "https://HOST:PORT"),
         (("AWS_ALLOW_HTTP", "false"), "AWS_ALLOW_HTTP=true"),
+        (("AWS_CA_BUNDLE", "/no/such/file"), "AWS_CA_BUNDLE"),
     ] {
         let error = Bucket::open(settings("127.0.0.1:9000", &[variable]), "backups").err().unwrap();
         assert!(error.contains(remedy), "{error}");

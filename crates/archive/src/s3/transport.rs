@@ -5,6 +5,7 @@
 //! Until a server has responded once, a failure to reach it is not retried, because its address is probably wrong.
 
 use std::error::Error;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -31,12 +32,13 @@ pub(super) struct Connector {
 }
 
 impl Connector {
-    /// Loads the system's CAs.
-    pub(super) fn new() -> Result<Self, String> {
-        match Tls::new().config(&["http/1.1"]) {
+    /// Loads the CAs in `ca_bundle`, or else the system's.
+    pub(super) fn new(ca_bundle: Option<PathBuf>) -> Result<Self, String> {
+        let tls = ca_bundle.map_or_else(Tls::new, |file| Tls::new().ca(file));
+        match tls.config(&["http/1.1"]) {
             Ok(tls) => Ok(Self { tls: Some(tls) }),
             Err(kvorum_client_tls::Error::NoCa) => Ok(Self { tls: None }),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(format!("AWS_CA_BUNDLE is invalid: {error}")),
         }
     }
 }
@@ -47,7 +49,9 @@ impl HttpConnector for Connector {
             |source: Box<dyn Error + Send + Sync>| object_store::Error::Generic { store: "HTTP", source };
         let allows_http = is_truthy(options.get_config_value(&ClientConfigKey::AllowHttp));
         if self.tls.is_none() && !allows_http {
-            return Err(failed(kvorum_client_tls::Error::NoCa.into()));
+            return Err(failed(
+                "the system has no CA certificates; install them, or set AWS_CA_BUNDLE".into(),
+            ));
         }
 
         let builder = || {
