@@ -27,6 +27,11 @@ pub(crate) const OWNER_REMEDY: &str = "check its mode, and run Kvorum as its own
 #[error("{0}")]
 pub(crate) struct NoCredentials(#[source] pub(crate) object_store::Error);
 
+/// The body of a response with status 501. As a response, `object_store` would retry it like any other 5xx.
+#[derive(Debug, thiserror::Error)]
+#[error("the server does not implement the request")]
+pub(crate) struct NotImplemented(pub(crate) String);
+
 /// The response with which a server has rejected a request.
 struct ErrorResponse<'a> {
     status: StatusCode,
@@ -35,6 +40,9 @@ struct ErrorResponse<'a> {
 
 impl<'a> ErrorResponse<'a> {
     fn find(error: &'a object_store::Error) -> Option<Self> {
+        if let Some(NotImplemented(body)) = find_cause::<NotImplemented>(error) {
+            return Some(Self { status: StatusCode::NOT_IMPLEMENTED, body });
+        }
         let failed = find_cause::<RetryError>(error)?;
         Some(Self { status: failed.status()?, body: failed.body().unwrap_or_default() })
     }

@@ -114,12 +114,14 @@ impl Objects {
         self.key.is_some()
     }
 
-    /// Writes an object unless it exists. Returns whether it was created.
+    /// Writes an object unless it exists, and returns whether it was written. A target without conditional writes or
+    /// hard links overwrites it instead.
     pub(crate) async fn create(&self, name: &str, content: Bytes) -> Result<bool, ArchiveError> {
-        match self.put(name, content, PutMode::Create).await {
+        match self.put(name, content.clone(), PutMode::Create).await {
             Ok(()) => Ok(true),
             Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
-            Err(error) => Err(self.store_error("writing", name, &error)),
+            // Targets reject the condition with all kinds of errors. Any other cause fails the plain write too.
+            Err(_) => self.replace(name, content).await.map(|()| true),
         }
     }
 

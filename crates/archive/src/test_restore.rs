@@ -92,7 +92,8 @@ impl TestRestoreId {
 impl Archive {
     /// Claims the test restore of `day` (days since 1970-01-01) by writing `claim`. Returns `None` if it is
     /// done or running on another node. One that failed or never finished can be claimed again after four
-    /// hours, and one that failed also as soon as the claim names a later base backup.
+    /// hours, and one that failed also as soon as the claim names a later base backup. On a target without conditional
+    /// writes, two nodes that claim it at the same moment both get it.
     ///
     /// # Errors
     /// [`ArchiveError`] if the target or an existing record cannot be read, or the claim cannot be written.

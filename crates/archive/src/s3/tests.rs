@@ -11,6 +11,7 @@ use crate::error::ArchiveError;
 use crate::object_io::Objects;
 use crate::position::Position;
 use crate::target::Target;
+use crate::test_restore::TestRestoreRecord;
 
 const CLUSTER: &str = "00000000000000ab";
 
@@ -225,6 +226,7 @@ async fn error_response_has_the_remedy_for_its_cause() {
         (400, "AuthorizationHeaderMalformed", "AWS_REGION"),
         (301, "PermanentRedirect", "AWS_REGION"),
         (404, "NoSuchBucket", "create the bucket"),
+        (501, "NotImplemented", "a server that implements"),
     ];
     for (status, code, expected) in cases {
         let server = MockServer::start(move |_| s3_error(status, code, "")).await;
@@ -290,6 +292,34 @@ async fn checksums_are_sent_only_to_a_bucket_that_demands_them() {
     let last_start = locked.requests().into_iter().rfind(|request| request.target.contains("?uploads"));
     assert_eq!(last_start.unwrap().header("x-amz-checksum-algorithm"), Some("SHA256"));
     assert!(!ordinary.requests().iter().any(has_checksum));
+}
+
+#[tokio::test]
+async fn test_restore_is_claimed_with_a_plain_write_if_the_condition_is_rejected() {
+    let claim = TestRestoreRecord {
+        node_id: 1,
+        started_ms: 1,
+        finished_ms: None,
+        base: None,
+        end: None,
+        keys: 0,
+        bytes: 0,
+        error: None,
+    };
+    for (status, code, is_claimed) in [
+        (501, "NotImplemented", true),
+        (400, "NotImplemented", true),
+        (400, "InvalidArgument", true),
+        (412, "PreconditionFailed", false),
+    ] {
+        let server =
+            faulty_server(move |request| request.header("if-none-match").map(|_| s3_error(status, code, "")))
+                .await;
+        let id = target(server.addr()).archive(CLUSTER).claim_test_restore(1, &claim).await.unwrap();
+        assert_eq!(id.is_some(), is_claimed, "{status} {code}");
+        let writes = server.requests().iter().filter(|request| request.method == "PUT").count();
+        assert_eq!(writes, 1 + usize::from(is_claimed), "{status} {code} is not retried");
+    }
 }
 
 #[test]

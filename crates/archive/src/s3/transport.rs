@@ -15,9 +15,10 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
 use object_store::{ClientConfigKey, ClientOptions};
-use reqwest::Method;
+use reqwest::{Method, StatusCode};
 use rustls::ClientConfig;
 
+use crate::diagnosis::NotImplemented;
 use crate::timeouts::{BASE_TIMEOUT, attempt_timeout};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -104,7 +105,14 @@ impl HttpService for Transport {
 
         let sent = tokio::time::timeout(timeout, self.send(request)).await;
         let sent = sent.unwrap_or_else(|elapsed| Err(HttpError::new(HttpErrorKind::Timeout, elapsed)));
-        sent.map_err(|error| self.classify(error))
+        let response = sent.map_err(|error| self.classify(error))?;
+
+        if response.status() == StatusCode::NOT_IMPLEMENTED {
+            let body = response.into_body().bytes().await.unwrap_or_default();
+            let body = String::from_utf8_lossy(&body).into_owned();
+            return Err(HttpError::new(NOT_RETRIED, NotImplemented(body)));
+        }
+        Ok(response)
     }
 }
 
