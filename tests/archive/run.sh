@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Tests continuous archiving to S3. Three nodes must archive every write, across an S3 outage and a leader
 # failover. Also covers point-in-time recovery, and restoring an encrypted archive, which requires its key.
+# Then come the faults of real stores: SlowDown, a missing segment, and the lack of conditional writes.
 #
 #   tests/archive/run.sh BINARY
 #
@@ -28,6 +29,8 @@ PYTHON=$CACHE_DIR/moto-$MOTO_VERSION/bin/python
 
 NODES=3
 PROXY_PORT=$((BASE_PORT + 20)) S3_PORT=$((BASE_PORT + 21)) RESTORED_PORT=$((BASE_PORT + 30)) ENCRYPTED_PORT=$((BASE_PORT + 50))
+SLOW_PROXY_PORT=$((BASE_PORT + 22)) UNCONDITIONAL_PROXY_PORT=$((BASE_PORT + 23))
+DAMAGED_PORT=$((BASE_PORT + 48)) UNCONDITIONAL_PORT=$((BASE_PORT + 49))
 
 # Don't pass the caller's AWS settings to the nodes.
 for variable in "${!AWS_@}"; do unset "$variable"; done
@@ -66,7 +69,31 @@ stop_proxy() {
     forget "$PROXY_PID"
 }
 
+# start_faulty_proxy PORT FAULT: starts another proxy, which logs the faults that it causes to FAULT.log.
+start_faulty_proxy() {
+    "$PYTHON" "$ROOT/tests/archive/faulty_proxy.py" "$1" "$S3_PORT" "$2" >"$WORK/$2.log" 2>&1 </dev/null &
+    PIDS+=($!)
+    until_true 'the proxy listens' not port_is_free "$1"
+}
+
+# s3 METHOD PATH: sends a request for a path in the bucket directly to the server.
+s3() {
+    curl --silent --show-error --fail --noproxy '*' --aws-sigv4 "aws:amz:$AWS_REGION:s3" \
+        --user "$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY" --request "$1" "http://127.0.0.1:$S3_PORT/backups$2"
+}
+
+# objects KIND: prints the keys of the archive's objects in base or log, in order.
+objects() {
+    s3 GET "?prefix=${ARCHIVE##*/}" | grep --only-matching "<Key>[^<]*/$1/[^<]*" | cut -d '>' -f 2
+}
+
 # ---- the cluster
+
+# start_single NAME PORT: starts a cluster of one node with its own archive, and makes it the one under test.
+start_single() {
+    ENDPOINTS=127.0.0.1:$(($2 + 10)) ARCHIVE=s3://backups/$1 KEY_OPTIONS=()
+    start_kvorum "$1" "$BINARY" "$2" 1 --archive-url "$ARCHIVE" --archive-interval 1s
+}
 
 # change WORD: creates, updates and deletes keys.
 change() {
@@ -109,6 +136,34 @@ archive_status() {
 # is_archived WORD: succeeds if the archive has reached the saved state's revision.
 is_archived() {
     archive_status ".windows[-1].to.revision >= ${REVISIONS[$1]}" >/dev/null
+}
+
+# archive_change WORD: changes keys, saves the state, and waits until it is archived.
+archive_change() {
+    until_true 'the node accepts writes' change "$1"
+    save_state "$1"
+    until_true 'the archive has caught up' is_archived "$1"
+}
+
+# cluster_status [OPTION...]: asks the cluster about its archive.
+cluster_status() {
+    "$BINARY" backup status --endpoints "$ENDPOINTS" "$@"
+}
+
+has_test_restore() {
+    cluster_status --json | jq --exit-status --slurp '.[0].last_test_restore | . != null and .error == null' >/dev/null
+}
+
+# has_base_after KEY: succeeds if the archive has a later base backup than that one.
+has_base_after() {
+    [[ $(objects base | tail -n 1) > $1 ]]
+}
+
+# is_damaged_or_repaired KEY: succeeds if the cluster reports damage, or has replaced that base backup already.
+is_damaged_or_repaired() {
+    local status=0
+    cluster_status --json >"$WORK/status" 2>&1 || status=$?
+    { ((status == 1)) && grep --quiet backup_damaged "$WORK/status"; } || has_base_after "$1"
 }
 
 # restore_matches WORD OPTION...: restores with these options, and compares the result with the saved state.
@@ -160,6 +215,13 @@ point_in_time_recovery() {
     restore_matches late && restore_matches middle --to-revision "${REVISIONS[middle]}" && restore_matches early --at "$EARLY_MS"
 }
 
+restore_survives_slow_down() {
+    start_faulty_proxy "$SLOW_PROXY_PORT" slow-down
+    AWS_ENDPOINT_URL=http://127.0.0.1:$SLOW_PROXY_PORT restore_matches late
+    grep --quiet '^SlowDown .*/log/' "$WORK/slow-down.log"
+    grep --quiet '^cut .*/log/' "$WORK/slow-down.log"
+}
+
 encrypted_archive() {
     ENDPOINTS=127.0.0.1:$((ENCRYPTED_PORT + 10)) ARCHIVE=s3://backups/encrypted KEY_OPTIONS=(--key-file "$WORK/key")
     head -c 32 /dev/urandom | sha256sum | cut -c 1-64 >"$WORK/key"
@@ -171,10 +233,31 @@ encrypted_archive() {
     not restore_matches secret
 }
 
+missing_segment_is_repaired() {
+    local word base
+    start_single damaged "$DAMAGED_PORT"
+    for word in first second third fourth; do archive_change "$word"; done
+    base=$(objects base | tail -n 1)
+    s3 DELETE "/$(objects log | tail -n 2 | head -n 1)"
+
+    DEADLINE=$((DEADLINE + 120)) until_true 'the damage is reported' is_damaged_or_repaired "$base"
+    DEADLINE=$((DEADLINE + 60)) until_true 'the leader has taken a base backup' has_base_after "$base"
+    DEADLINE=$((DEADLINE + 120)) until_true 'the archive is healthy' cluster_status
+    restore_matches fourth
+}
+
+test_restore_without_conditional_writes() {
+    start_faulty_proxy "$UNCONDITIONAL_PROXY_PORT" no-conditional-writes
+    AWS_ENDPOINT_URL=http://127.0.0.1:$UNCONDITIONAL_PROXY_PORT start_single unconditional "$UNCONDITIONAL_PORT"
+    archive_change tested
+    DEADLINE=$((DEADLINE + 90)) until_true 'a test restore has succeeded' has_test_restore
+    grep --quiet '^NotImplemented .*/check/' "$WORK/no-conditional-writes.log"
+}
+
 install_system_packages jq
 install_python
 once "$CACHE_DIR/moto-$MOTO_VERSION" install_moto
-for port in 20 21 30 40; do require_free_port $((BASE_PORT + port)); done
+for port in 20 21 22 23 30 40; do require_free_port $((BASE_PORT + port)); done
 start_server
 part 'the cluster serves while S3 is unavailable' serves_without_s3
 part_passed || {
@@ -185,5 +268,10 @@ part 'archiving starts once S3 is available' archiving_starts_late
 part 'an S3 outage loses no data' survives_outage
 part 'archiving continues after a leader failover' survives_failover
 part 'point-in-time recovery' point_in_time_recovery
+part 'a restore outlasts SlowDown and broken responses' restore_survives_slow_down
 part 'an encrypted archive is restored only with its key' encrypted_archive
+part 'a missing segment is reported, and a new base backup is taken' missing_segment_is_repaired
+part_passed || show_logs damaged
+part 'a test restore runs without conditional writes' test_restore_without_conditional_writes
+part_passed || show_logs unconditional
 all_parts_passed || show_logs nodes
