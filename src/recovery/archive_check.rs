@@ -24,10 +24,11 @@ use crate::store::log::codec::read_entry;
 use crate::store::replay::{self, ReplayError, Replayed, Until};
 use crate::{Entry, LogId, tasks};
 
-/// How long to wait for the archive's first response, because it may have been lost with the cluster.
-const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an archive that has responded may take for one timeline, or leave a test restore without progress.
-const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to wait for the archive's directory, because its server may have been lost with the cluster.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an archive that has responded may take for one timeline, or leave a test restore without progress. It
+/// outlasts the retries of a request to a bucket.
+const STALL_TIMEOUT: Duration = Duration::from_secs(150);
 
 type AnyError = Box<dyn Error + Send + Sync>;
 
@@ -107,8 +108,8 @@ fn open(location: &ArchiveLocation) -> Result<Target, AnyError> {
 async fn find_timeline(location: &ArchiveLocation, plan: &Plan) -> Result<Option<Timeline>, AnyError> {
     let cluster = plan.chosen().cluster_state.cluster_id.to_string();
     let location = location.clone();
-    let target = within(ARCHIVE_TIMEOUT, tasks::spawn_blocking(move || open(&location))).await???;
-    let archives = within(ARCHIVE_TIMEOUT, target.archive(&cluster).timelines()).await??;
+    let target = within(OPEN_TIMEOUT, tasks::spawn_blocking(move || open(&location))).await???;
+    let archives = target.archive(&cluster).timelines().await?;
 
     // One unreadable timeline does not hide the others.
     let reads = archives.into_iter().map(async |it| within(STALL_TIMEOUT, Timeline::read(it, plan)).await?);
