@@ -13,8 +13,7 @@ image: {registry: registry.example.com, repository: kvorum/etcd, tag: 0.2.0, dig
 global: {security: {allowInsecureImages: true}}
 command: [etcd]
 
-# With client TLS, probe a port of ETCD_LISTEN_METRICS_URLS. The kubelet sends no client certificate, and its HTTPS
-# probes use HTTP/2, which a member at its connection limit refuses.
+# With client TLS, probe a port of ETCD_LISTEN_METRICS_URLS. The kubelet sends no client certificate.
 customStartupProbe: {httpGet: {path: /livez, port: 2379}, timeoutSeconds: 5, failureThreshold: 180}
 customLivenessProbe: {httpGet: {path: /livez, port: 2379}, timeoutSeconds: 5}
 customReadinessProbe: {httpGet: {path: /readyz, port: 2379}, timeoutSeconds: 5}

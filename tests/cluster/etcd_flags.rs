@@ -1,6 +1,7 @@
 //! Tests nodes started with etcd's flags: each with the same `--initial-cluster`, in any order.
 
 mod bitnami_volume;
+mod connection_limit;
 mod etcd_data;
 mod force;
 mod incomplete_restore;
@@ -48,6 +49,8 @@ struct Member {
     client_addr: String,
     /// Additional environment variables.
     variables: Vec<(&'static str, String)>,
+    /// The file descriptor limit. `None` inherits the test process's.
+    open_files: Option<usize>,
     http: Http,
     process: Option<Child>,
 }
@@ -64,6 +67,7 @@ impl Member {
             listen_url: None,
             client_addr: free_addr(),
             variables: Vec::new(),
+            open_files: None,
             http: Http::new(),
             process: None,
         }
@@ -80,6 +84,10 @@ impl Member {
 
     fn start_with(&mut self, members: &str, state: &str, flags: &[&str]) {
         let mut command = Command::new(binary());
+        if let Some(limit) = self.open_files {
+            command = Command::new("sh");
+            command.args(["-c", "ulimit -n \"$0\" && exec \"$@\"", &limit.to_string(), &binary()]);
+        }
         // Cover both ways to select etcd mode: the binary name and the subcommand.
         if self.name == "b" {
             command.arg0("/usr/bin/etcd");

@@ -421,8 +421,8 @@ tests:
             exp_annotations:
               summary: Node n1 of kvorum is rejecting connections.
               description: >-
-                Clients have used all connections that the file descriptor limit allows. Raise
-                `ulimit -n`, or find the clients that hold idle connections.
+                Clients have used all connections that the node's memory and file descriptor limit allow. Find
+                the client that leaks connections, or raise the lower of the two limits.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumconnectionsrejected
 
   - name: node certificate expires soon but the CA does not

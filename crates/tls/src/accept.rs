@@ -92,6 +92,8 @@ pub struct Accepted<S = TcpStream> {
     pub is_authenticated: bool,
     /// Whether the remote end authenticated with the cluster secret.
     pub knows_secret: bool,
+    /// Whether a client offered HTTP/1.1 in its TLS handshake, whichever protocol was selected.
+    pub offers_http1: bool,
 }
 
 /// The configuration selected for one handshake.
@@ -206,6 +208,7 @@ impl Acceptor {
             is_for_peers: accepts(&self.peers),
             is_authenticated: false,
             knows_secret: false,
+            offers_http1: false,
         }
     }
 
@@ -242,6 +245,7 @@ impl Acceptor {
             }
         };
 
+        let offers_http1 = offers_protocol(&start.client_hello(), HTTP_1);
         let mut stream = match start.into_stream(config).into_fallible().await {
             Ok(stream) => stream,
             Err((error, mut stream)) => {
@@ -278,7 +282,7 @@ impl Acceptor {
                 ..accepted
             }));
         }
-        Ok(Some(self.secured(stream, tls, is_peer_config)))
+        Ok(Some(Accepted { offers_http1, ..self.secured(stream, tls, is_peer_config) }))
     }
 
     /// Accepts a plaintext connection that starts with the bytes `first`, or closes it if the listener requires TLS.
@@ -311,7 +315,7 @@ impl Acceptor {
     /// are used for every TLS connection. A peer that offers a protocol this node lacks learns so from the
     /// handshake.
     fn select_config(&self, hello: &ClientHello<'_>) -> Result<HandshakeConfig<'_>, HandshakeError> {
-        let offers = |protocol| hello.alpn().is_some_and(|mut named| named.any(|name| name == protocol));
+        let offers = |protocol| offers_protocol(hello, protocol);
         let is_peer = [PEER_PROTOCOL, SECRET_PROTOCOL, PEER_AND_SECRET_PROTOCOL].into_iter().any(offers);
         let wanted = if is_peer { PortKind::Peer } else { PortKind::Client };
         let is_wrong_port = self.port_info.and_then(|info| info.mismatch(wanted)).is_some();
@@ -391,9 +395,15 @@ impl Acceptor {
             is_for_clients: !is_peer_config || accepts(&self.clients),
             is_for_peers: is_peer_config || accepts(&self.peers),
             knows_secret: false,
+            offers_http1: false,
             stream: Stream::Tls(Box::new(RevocableStream::new(TlsStream::Server(stream), registration))),
         }
     }
+}
+
+/// Returns whether `hello` names the ALPN `protocol`.
+fn offers_protocol(hello: &ClientHello<'_>, protocol: &[u8]) -> bool {
+    hello.alpn().is_some_and(|mut named| named.any(|name| name == protocol))
 }
 
 /// Shuts down the write side and drains the input, so that the remote end can read the last response. Closing

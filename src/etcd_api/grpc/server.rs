@@ -6,7 +6,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use futures_util::TryFutureExt as _;
 use http_body_util::BodyExt as _;
 use hyper::Version;
 use hyper::body::{Body as HttpBody, Incoming};
-use hyper::header::{HeaderMap, HeaderValue};
+use hyper::header::{CONNECTION, HeaderMap, HeaderValue};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
@@ -300,6 +300,8 @@ struct Established {
     client: Client,
     /// Whether it needs a client slot and has found none.
     is_over_limit: bool,
+    /// Whether the client offered HTTP/1.1 in its TLS handshake. Scrapers and probes do, and gRPC clients do not.
+    offers_http1: bool,
 }
 
 /// Performs the TLS handshake, if any. Returns `None` if it fails or the server stops first.
@@ -313,15 +315,15 @@ async fn handshake(
         match stream {
             Either::Left(stream) => {
                 let (accepted, client) = sockets::handshake(stream, acceptor).await?;
-                Some((Either::Left(accepted.stream), client))
+                Some((Either::Left(accepted.stream), client, accepted.offers_http1))
             }
             Either::Right(stream) => {
                 let (accepted, client) = sockets::unix_handshake(stream, acceptor).await?;
-                Some((Either::Right(accepted.stream), client))
+                Some((Either::Right(accepted.stream), client, accepted.offers_http1))
             }
         }
     };
-    let (stream, client) = tokio::select! {
+    let (stream, client, offers_http1) = tokio::select! {
         biased;
         established = establishing => established?,
         // Shutdown does not wait for handshakes. The sender is dropped only after this task has been aborted.
@@ -329,7 +331,7 @@ async fn handshake(
     };
 
     let is_over_limit = !conn_state.finish_handshake(client.has_certificate, true).await;
-    Some(Established { stream, client, is_over_limit })
+    Some(Established { stream, client, is_over_limit, offers_http1 })
 }
 
 /// Adds to the response for an unknown path which port was reached. The caller may be a peer or an HTTP API
@@ -352,7 +354,7 @@ fn headers_too_large<B: Default>() -> hyper::Response<B> {
 
 /// Serves the requests of a connection, and then its WebSocket session if the client has requested one.
 async fn serve_connection(
-    Established { stream, client, is_over_limit }: Established,
+    Established { stream, client, is_over_limit, offers_http1 }: Established,
     conn_state: &Arc<ConnectionState>,
     api: EtcdApi,
     options: &ServerOptions,
@@ -362,7 +364,7 @@ async fn serve_connection(
     let socket = CountingSocket {
         stream,
         rewriter: AuthorityRewriter::default(),
-        refuses_http2: is_over_limit && !options.only_probes,
+        refuses_http2: is_over_limit && !options.only_probes && !offers_http1,
         conn_state: Arc::clone(conn_state),
         counts: Arc::clone(&handler.counts),
         metrics: Arc::clone(handler.api.metrics()),
@@ -471,6 +473,8 @@ struct RequestHandler {
     upgrade: Upgrade,
     port_info: Option<PortInfo>,
     only_probes: bool,
+    /// Whether the connection has had its one scrape without a client slot.
+    has_scraped: AtomicBool,
 }
 
 impl RequestHandler {
@@ -485,6 +489,7 @@ impl RequestHandler {
             upgrade: Upgrade::default(),
             port_info: options.acceptor.port_info(),
             only_probes: options.only_probes,
+            has_scraped: AtomicBool::new(false),
         }
     }
 
@@ -503,7 +508,12 @@ impl RequestHandler {
         let mut open = self.conn_state.open();
         request.extensions_mut().insert(request_context);
 
-        let mut future = if auth_state.is_some() {
+        // A connection that finds no client slot is closed after this request.
+        let is_over_limit = auth_state.is_none();
+        if is_over_limit {
+            self.connection.drain();
+        }
+        let mut future = if !is_over_limit || self.admit_scrape(&request) {
             self.route(request, is_exclusive, preauth_permit.as_ref(), &mut open)
         } else {
             self.reject_connection(&request)
@@ -520,8 +530,13 @@ impl RequestHandler {
             status
         };
         let port_info = self.port_info;
-        future
-            .map_ok(move |response| add_port_info(response, port_info).map(|body| body.map_err(hold_guards)))
+        future.map_ok(move |mut response| {
+            // Hyper may send the response before it learns of the drain, and the client would then reuse the connection.
+            if is_over_limit && is_exclusive {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            add_port_info(response, port_info).map(|body| body.map_err(hold_guards))
+        })
     }
 
     /// Determines from its `headers` whose request this is. A request `is_exclusive` on an HTTP/1.1 connection.
@@ -533,10 +548,15 @@ impl RequestHandler {
         RequestContext::new(client, Some(self.connection.clone()), auth_state, headers)
     }
 
-    /// Responds to a request for whose connection no client slot is available, and then closes the connection.
-    fn reject_connection(&self, request: &hyper::Request<Incoming>) -> ResponseFuture {
-        self.connection.drain();
+    /// Returns whether `request` is a scrape that is served without a client slot, because only the metrics report the
+    /// limit. A connection gets one: over HTTP/2, it could otherwise hold thousands of unread responses.
+    fn admit_scrape(&self, request: &hyper::Request<Incoming>) -> bool {
+        let is_scrape = !is_grpc(request) && matches!(Probe::from_request(request), Some(Probe::Metrics(..)));
+        is_scrape && !self.has_scraped.swap(true, Ordering::Relaxed)
+    }
 
+    /// Responds to any other request for whose connection no client slot is available.
+    fn reject_connection(&self, request: &hyper::Request<Incoming>) -> ResponseFuture {
         // A failed liveness probe would get a busy node killed.
         if matches!(Probe::from_request(request), Some(Probe::Health { .. } | Probe::Checks { .. })) {
             return self.api.probe(request);

@@ -3,7 +3,6 @@
 use std::io::Write as _;
 
 use futures_util::StreamExt as _;
-use kvorum_core::fd_limit::FdBudget;
 use kvorum_etcd_proto::etcdserverpb::WatchRequest;
 use kvorum_etcd_proto::etcdserverpb::watch_client::WatchClient;
 use kvorum_etcd_proto::v3lockpb::LockRequest;
@@ -15,9 +14,6 @@ use tonic_health::pb::health_client::HealthClient;
 
 use super::lifecycle::websocket;
 use super::*;
-use crate::admission::connections::{CONNECTION_LIMIT, Connections};
-
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 fn short_timeouts() -> ServerOptions {
     ServerOptions {
@@ -247,6 +243,35 @@ async fn connections_are_limited() {
     let request = b"GET /other HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n";
     let served = async { while !exchange(request).await.starts_with("HTTP/1.1 404") {} };
     timeout(TIMEOUT, served).await.unwrap();
+}
+
+#[tokio::test]
+async fn scrape_at_connection_limit_is_served_once_with_the_credentials_that_its_port_accepts() {
+    let request = "GET /metrics HTTP/1.1\r\nHost: h\r\nAuthorization: Bearer token\r\n\r\n";
+    for only_probes in [false, true] {
+        let fixture = Fixture::with(limits(), ServerOptions { only_probes, ..at_connection_limit() });
+        let mut stream = TcpStream::connect(fixture.addr()).await.unwrap();
+        stream.write_all(request.repeat(2).as_bytes()).await.unwrap();
+        let response = HttpResponse::parse(&read_to_end(&mut stream).await);
+
+        assert_eq!(response.status, 200, "{}", response.body);
+        assert!(response.headers.contains("connection: close"), "{}", response.headers);
+        assert!(!response.body.contains("HTTP/1.1 "), "the second request has no response");
+        assert_eq!(response.body.contains("only_with_token"), !only_probes);
+    }
+}
+
+#[tokio::test]
+async fn stalled_scrapes_at_connection_limit_give_way_to_probes() {
+    let fixture = Fixture::with(limits(), at_connection_limit());
+    let mut stalled = Vec::new();
+    for _ in 0..12 {
+        let mut stream = TcpStream::connect(fixture.addr()).await.unwrap();
+        stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: h\r\n").await.unwrap();
+        stalled.push(stream);
+    }
+    assert_eq!(fixture.call("GET", "/livez", "").await.status, 200);
+    assert_eq!(fixture.call("GET", "/metrics", "").await.status, 200);
 }
 
 #[tokio::test]

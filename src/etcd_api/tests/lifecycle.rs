@@ -4,7 +4,6 @@ use futures_util::{StreamExt as _, stream};
 use http_body_util::Full;
 use kvorum_config::ConsoleMode;
 use kvorum_core::command::AlarmKind;
-use kvorum_core::fd_limit::FdBudget;
 use kvorum_core::memory_budget::MemoryBudget;
 use kvorum_etcd_proto::etcdserverpb::watch_client::WatchClient;
 use kvorum_etcd_proto::v3lockpb::lock_client::LockClient;
@@ -21,7 +20,6 @@ use tonic_reflection::pb::v1::{ServerReflectionRequest, ServerReflectionResponse
 use tungstenite::client::IntoClientRequest as _;
 
 use super::*;
-use crate::admission::connections::Connections;
 use crate::network::{HttpOptions, etcd_gateway, start_peer};
 
 fn lock(name: &'static str) -> LockRequest {

@@ -18,6 +18,7 @@ use http_body_util::StreamBody;
 use hyper::body::Frame;
 use kvorum_config::Limits;
 use kvorum_core::command::Alarm;
+use kvorum_core::fd_limit::FdBudget;
 use kvorum_core::memory_budget::MemoryBudget;
 use kvorum_core::metrics::MetricSet;
 use kvorum_etcd_proto::etcdserverpb::watch_server::WatchServer;
@@ -32,13 +33,15 @@ use tonic::transport::{Channel, Endpoint};
 
 use self::services::{Locks, Watches};
 use super::*;
-use crate::admission::connections::PreAuthPermit;
+use crate::admission::connections::{CONNECTION_LIMIT, Connections, PreAuthPermit};
 use crate::service::Credentials;
 
 /// Far longer than any response takes, so that a hang fails the test.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 const MAX_REQUEST_BYTES: usize = 64 << 10;
+
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Returns a body that arrives in the given `parts`.
 pub(super) fn parts(parts: Vec<Vec<u8>>) -> Body {
@@ -103,8 +106,16 @@ impl HealthSource for Node {
         self.alarms.lock().clone()
     }
 
-    async fn scrape(self: Arc<Self>, _: Credentials, _: Option<Arc<PreAuthPermit>>, out: &mut MetricSet) {
+    async fn scrape(
+        self: Arc<Self>,
+        credentials: Credentials,
+        _: Option<Arc<PreAuthPermit>>,
+        out: &mut MetricSet,
+    ) {
         out.gauge("etcd_server_has_leader", "Whether", u64::from(self.has_leader()));
+        if credentials.token.is_some() {
+            out.gauge("only_with_token", "Whether", 1_u64);
+        }
     }
 }
 
@@ -126,6 +137,12 @@ fn limits() -> EtcdOptions {
         extensive_metrics: false,
         serves_gateway: true,
     }
+}
+
+/// Returns the options of a server on which no connection finds a client slot.
+fn at_connection_limit() -> ServerOptions {
+    let connections = Connections::new(FdBudget { state: 0, log: 0, clients: 0, spare: 4 });
+    ServerOptions { connections, ..ServerOptions::default() }
 }
 
 impl Fixture {

@@ -3,7 +3,8 @@
 use std::task::{Context, Poll};
 
 use hyper::Uri;
-use hyper_util::rt::TokioIo;
+use hyper::client::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use kvorum_certs::{CertificateAuthority, Role, Subject};
 use kvorum_etcd_proto::v3lockpb::LockRequest;
 use kvorum_etcd_proto::v3lockpb::lock_client::LockClient;
@@ -145,6 +146,35 @@ async fn grpc_and_json_are_served_with_tls() {
         assert_eq!(HttpResponse::parse(&response).status, 200);
     }
     assert_eq!(fixture.call("GET", "/version", "").await.status, 400, "plaintext is rejected");
+}
+
+#[tokio::test]
+async fn connection_limit_admits_one_scrape_over_http2_and_no_grpc_client() {
+    let (_fixture, dialer) = secure_with(at_connection_limit());
+
+    // Prometheus and the kubelet offer both protocols, and get HTTP/2.
+    let stream = dialer.with_alpn(&[HTTP_2, HTTP_1]).connect().await.unwrap();
+    let (sender, connection) =
+        http2::handshake::<_, _, String>(TokioExecutor::new(), TokioIo::new(stream)).await.unwrap();
+    tokio::spawn(connection);
+    let is_served = async || {
+        let request = Request::get("https://127.0.0.1/metrics").body(String::new()).unwrap();
+        let mut sender = sender.clone();
+        let Ok(response) = sender.send_request(request).await else { return false };
+        let body = response.into_body().collect().await.unwrap().to_bytes();
+        String::from_utf8_lossy(&body).contains("etcd_server_has_leader")
+    };
+    let (first, second) = tokio::join!(is_served(), is_served());
+    assert_ne!(first, second, "exactly one scrape is served");
+
+    let mut grpc = dialer.with_alpn(&[HTTP_2]).connect().await.unwrap();
+    grpc.write_all(PREFACE).await.unwrap();
+    grpc.flush().await.unwrap();
+    let mut received = Vec::new();
+    // The server sends no `close_notify`.
+    let _ =
+        timeout(TIMEOUT, grpc.read_to_end(&mut received)).await.expect("the server closes the connection");
+    assert!(received.ends_with(CONNECTION_LIMIT.as_bytes()), "{received:?}");
 }
 
 #[tokio::test]

@@ -33,6 +33,9 @@ use crate::service::peers::PATHS;
 /// Header with which the console marks its requests.
 const REQUESTED_WITH: HeaderName = HeaderName::from_static(CONSOLE_HEADER.0);
 
+/// Paths that are served once on a connection that finds no client slot.
+const MONITORING_PATHS: [&str; 4] = ["/health", "/ready", "/metrics", "/metrics/prometheus"];
+
 /// Which kind of traffic a listener serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::network) enum ListenerRole {
@@ -119,8 +122,9 @@ impl Middleware {
         let is_over_limit = auth_state.is_none();
         connection.auth_state.replace(auth_state);
 
-        // A node at its connection limit serves its clients. Probes must neither restart it nor take it out of service.
-        if is_over_limit && !["/health", "/ready"].contains(&&*path) {
+        // A node at its connection limit serves its clients. Probes must neither restart it nor take it out of service,
+        // and only its metrics report the limit.
+        if is_over_limit && !MONITORING_PATHS.contains(&&*path) {
             return Err(reject_connection(connection));
         }
 

@@ -38,8 +38,8 @@ fn connection_limit_rejects_clients_but_serves_peers() {
     let mut rejected = t.client();
     rejected.request("PUT", "/v1/kv/other", &[], b"v").error(503, "unavailable");
     assert!(rejected.is_closed());
-    // A node at its limit still responds to one probe per connection.
-    for path in ["/health", "/ready"] {
+    // A node at its limit still responds to one probe or scrape per connection.
+    for path in ["/health", "/ready", "/metrics", "/metrics/prometheus"] {
         eventually(|| {
             let mut probe = t.client();
             probe.send(&request("GET", path, &[], b""));
