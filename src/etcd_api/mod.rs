@@ -97,7 +97,8 @@ pub struct EtcdOptions {
     pub origins: Arc<OriginPolicy>,
     /// Whether `/metrics` includes request latency histograms.
     pub extensive_metrics: bool,
-    /// Whether the JSON gateway is enabled.
+    /// Whether etcd's client ports serve the JSON gateway. The HTTP port always does, because the CLI and the console
+    /// log in and manage users through it.
     pub serves_gateway: bool,
 }
 
@@ -244,6 +245,7 @@ impl EtcdApi {
                 let metrics = Arc::clone(self.metrics());
                 Box::pin(async move { Ok(probe.respond(health, &metrics).await) })
             }
+            None if !self.serves_gateway => self.respond(&request, unknown_path()),
             None if request.version() == Version::HTTP_11 => {
                 let caller = RequestContext::from_extensions(request.extensions()).flow_key();
                 let interceptor = self.interceptor.clone();
@@ -281,7 +283,7 @@ impl EtcdApi {
         B::Error: Into<StdError>,
     {
         let path = request.uri().path();
-        if !self.serves_gateway || (!path.starts_with("/v3/") && !path.starts_with("/v3beta/")) {
+        if !path.starts_with("/v3/") && !path.starts_with("/v3beta/") {
             return self.respond(&request, unknown_path());
         }
         let method = method_at(path);

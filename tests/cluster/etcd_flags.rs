@@ -581,6 +581,38 @@ async fn connection_flags_reach_the_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn gateway_flag_concerns_only_the_etcd_port() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = Member::new(dir.path(), "a");
+    let http_addr = free_addr();
+    member.variables.push(("KVORUM_HTTP_ADDR", http_addr.clone()));
+    member.start_with(&member.entries(), "new", &["--enable-grpc-gateway=false"]);
+    member.wait_until_passes("/readyz").await;
+
+    // The console sends such requests too.
+    for (endpoint, body) in [
+        ("user/add", json!({ "name": "root", "password": "pw" })),
+        ("user/grant", json!({ "user": "root", "role": "root" })),
+        ("enable", json!({})),
+        ("authenticate", json!({ "name": "root", "password": "pw" })),
+    ] {
+        for prefix in ["v3", "v3beta"] {
+            let response = member.post(&format!("/{prefix}/auth/{endpoint}"), &body).await;
+            assert_eq!(response, Err("404 page not found\n".to_owned()));
+        }
+        member.http.post(&http_addr, &format!("/v3/auth/{endpoint}"), &body).await.ok();
+    }
+
+    let login = ["login", "test", "--user", "root:pw", "--endpoints", &http_addr];
+    for args in [&login[..], &["user", "list"], &["alarm", "list"]] {
+        let mut command = Command::new(binary());
+        command.args(args).env_clear().env("XDG_CONFIG_HOME", dir.path()).stdin(Stdio::null());
+        let output = command.output().await.unwrap();
+        assert!(output.status.success(), "{args:?}: {output:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn peers_use_certificates_without_key_usage_or_separate_client_certificates() {
     let (dir, ca) =
         (tempfile::tempdir().unwrap(), CertificateAuthority::new("ca", 30).unwrap().cert_and_key());

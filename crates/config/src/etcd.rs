@@ -73,7 +73,7 @@ pub struct EtcdNode {
 pub struct EtcdClientSettings {
     /// The only host names that plaintext HTTP clients may use; empty if there is no such restriction.
     pub host_whitelist: Vec<String>,
-    /// Whether the JSON gateway is disabled.
+    /// Whether the JSON gateway is disabled on etcd's client ports.
     pub disables_gateway: bool,
     /// How idle HTTP/2 connections are pinged; `None` if they are not.
     pub keep_alive: Option<KeepAlive>,

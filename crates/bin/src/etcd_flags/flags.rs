@@ -127,7 +127,7 @@ flags! {
     "bcrypt-cost": Number, Supported("the bcrypt cost of password hashes");
     "cors": Text, Supported("origins allowed to send cross-origin requests; none by default");
     "host-whitelist": Text, Supported("the only host names that plaintext HTTP clients may use");
-    "enable-grpc-gateway": Bool, Supported("serve the JSON gateway");
+    "enable-grpc-gateway": Bool, Supported("serve the JSON gateway on the client URLs");
     "grpc-keepalive-interval": Duration, Supported("idle time before a gRPC client is pinged; 0 disables pings");
     "grpc-keepalive-timeout": Duration, Supported("time for a client to acknowledge a ping");
     "max-concurrent-streams": Number, Supported("streams per client connection, up to 12,288");
