@@ -6,6 +6,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
+use std::ops::ControlFlow;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -32,6 +33,9 @@ pub trait World {
 
     /// Returns how long `node` takes to apply its next log entry.
     fn apply_time(&self, node: NodeId) -> Duration;
+
+    /// Returns whether apply hangs on `node`, as in a read from a hung disk.
+    fn is_apply_hung(&self, node: NodeId) -> bool;
 
     /// Returns how long a blocking job waits for a thread.
     fn job_time(&self, node: NodeId) -> Duration;
@@ -292,6 +296,22 @@ pub fn spawn_waiting<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
     runtime.spawn(work)
+}
+
+/// Simulates a thread that calls `check` after each `interval` until it breaks, and goes on while `runtime` hangs.
+pub fn repeat_apart(
+    _name: &str,
+    runtime: &Handle,
+    interval: Duration,
+    mut check: impl FnMut() -> ControlFlow<()> + Send + 'static,
+) -> std::io::Result<()> {
+    runtime.scope.api().start(async move {
+        tokio::time::sleep(interval).await;
+        while check().is_continue() {
+            tokio::time::sleep(interval).await;
+        }
+    });
+    Ok(())
 }
 
 /// Simulates a blocking sleep.

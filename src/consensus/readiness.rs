@@ -10,12 +10,14 @@
 //! leader only while one is confirmed.
 //!
 //! The task probes about once a second, without a round of messages to the voters. Its timeouts do not count the
-//! pauses of this process.
+//! pauses of this process. If it stops while the process runs, `watchdog.rs` notices.
 
 mod lag;
 mod logging;
 mod state;
+mod watchdog;
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +31,7 @@ use tokio::time::Instant;
 use self::lag::{LagTracker, StallTracker};
 use self::logging::LeaderChangeLogger;
 use self::state::ReadinessState;
+use self::watchdog::Watchdog;
 use super::raft_status::{RaftStatus, no_leader_reason};
 use super::read_index::ReadIndex;
 use crate::openraft_network::forward::ForwardError;
@@ -36,7 +39,7 @@ use crate::openraft_network::pause_detector::PauseDetector;
 use crate::openraft_network::{Transport, VoteGuard};
 use crate::raft_types::with_raft_state;
 use crate::store::{RocksLogStore, StateMachineStore};
-use crate::tasks::{Handle, housekeeping};
+use crate::tasks::{Handle, housekeeping, repeat_apart};
 use crate::{LogId, Raft, Vote};
 
 /// Timeout of one probe. A node whose reads take longer is not considered ready.
@@ -53,8 +56,8 @@ const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// least the minimum. Elections take less.
 const LEADER_LOSS_CAMPAIGNS: u32 = 3;
 const MIN_LEADER_LOSS_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the log may lack committed entries without growing, before the streams that require a leader are closed.
-const LOG_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the log, apply or Raft's thread may stand still, before the streams that require a leader are closed.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A node's sustained connectivity to its cluster, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -93,7 +96,7 @@ pub(crate) struct Readiness {
     node: NodeId,
     reports: watch::Receiver<ProbeReport>,
     /// Separate from the probe results, because it rarely changes and a large number of streams wait on it.
-    pub(super) connectivity: watch::Receiver<Connectivity>,
+    pub(super) connectivity: watch::Sender<Connectivity>,
     probe_requested: Arc<Notify>,
     status: watch::Receiver<RaftStatus>,
 }
@@ -129,10 +132,21 @@ impl Readiness {
             current_at: probe.started,
         };
         let (sender, reports) = watch::channel(first);
-        let (connectivity_sender, connectivity) = watch::channel(Connectivity::Connected);
+        let connectivity = watch::Sender::new(Connectivity::Connected);
         let probe_requested = Arc::new(Notify::new());
-        runtime.spawn(probe.run(sender, connectivity_sender, Arc::clone(&probe_requested)));
+        runtime.spawn(probe.run(sender, connectivity.clone(), Arc::clone(&probe_requested)));
         Self { node, reports, connectivity, probe_requested, status }
+    }
+
+    /// Starts the watchdog of the probe task, which runs on `runtime`. It exits with that task.
+    ///
+    /// # Errors
+    /// If its thread cannot be started.
+    pub(crate) fn start_watchdog(&self, runtime: &Handle) -> io::Result<()> {
+        let mut watchdog = Watchdog::new(self.clone(), Instant::now());
+        repeat_apart("kvorum-hangs", runtime, watchdog::CHECK_INTERVAL, move || {
+            watchdog.check(Instant::now())
+        })
     }
 
     /// Returns the leader, unless it is known to have lost its leadership or its connection to this node. A
@@ -204,7 +218,8 @@ impl ReadinessProbe {
         let mut status = self.status.clone();
         let mut last_had_leader = self.started;
         let mut lag = LagTracker::new(self.started);
-        let mut stall = StallTracker::default();
+        let mut log_stall = StallTracker::default();
+        let mut apply_stall = StallTracker::default();
         let mut logger = LeaderChangeLogger::new(self.node, self.advertised.clone());
 
         loop {
@@ -221,7 +236,7 @@ impl ReadinessProbe {
                 },
                 state = self.probe(&latest, was_removed, &mut lag) => state,
             };
-            let state = self.detect_stall(state, &mut stall);
+            let state = self.detect_stall(state, &mut log_stall, &mut apply_stall);
 
             // The streams that open right after a takeover must not be closed for the time that it took.
             if state.has_leader() || self.transport.is_taking_over() {
@@ -257,8 +272,13 @@ impl ReadinessProbe {
         }
     }
 
-    /// Returns `state`, or [`ReadinessState::LogStalled`] if the node is behind because its log has stopped growing.
-    fn detect_stall(&self, state: ReadinessState, stall: &mut StallTracker) -> ReadinessState {
+    /// Returns `state`, or the stall if the node is behind because its log has stopped growing or its apply hangs.
+    fn detect_stall(
+        &self,
+        state: ReadinessState,
+        log_stall: &mut StallTracker,
+        apply_stall: &mut StallTracker,
+    ) -> ReadinessState {
         let ReadinessState::Behind { applied, committed } = state else { return state };
 
         // Entries beyond the local commit index may be those of a former leader, and apply waits for the fsync.
@@ -272,12 +292,23 @@ impl ReadinessProbe {
         // A large deletion may stop the log too, because Raft's queue for apply is bounded.
         let waits_for_apply = applied < logged && local_commit <= durable;
         let is_waiting = lacks_entries && !waits_for_apply;
-        match stall.record(is_waiting.then_some(logged), Instant::now()) {
-            Some(since) if self.pauses().running_time(since) >= LOG_STALL_TIMEOUT => {
-                ReadinessState::LogStalled(logged)
-            }
-            Some(_) | None => state,
+        if self.has_stalled(log_stall, is_waiting.then_some(logged)) {
+            return ReadinessState::LogStalled(logged);
         }
+
+        // One entry may take any time, on all members at once, as long as it makes progress.
+        let should_apply = applied < logged && !self.state_machine.apply_halted();
+        let progress = should_apply.then(|| self.state_machine.apply_progress());
+        if self.has_stalled(apply_stall, progress) && !self.status.borrow().is_only_member(self.node) {
+            return ReadinessState::ApplyStalled(applied);
+        }
+        state
+    }
+
+    /// Records the `position` of something that should advance, if it should, and returns whether it has not for too long.
+    fn has_stalled(&self, stall: &mut StallTracker, position: Option<u64>) -> bool {
+        let since = stall.record(position, Instant::now());
+        since.is_some_and(|since| self.pauses().running_time(since) >= STALL_TIMEOUT)
     }
 
     /// Returns whether this process has been paused for longer than a probe may take since `start`.
@@ -294,7 +325,7 @@ impl ReadinessProbe {
         // An ordinary election must not close any stream.
         let is_recent = leaderless_for < self.leader_loss_timeout();
         match state {
-            ReadinessState::LogStalled(_) => Connectivity::Leaderless,
+            ReadinessState::LogStalled(_) | ReadinessState::ApplyStalled(_) => Connectivity::Leaderless,
             ReadinessState::Behind { .. } if self.state_machine.apply_halted() => Connectivity::Leaderless,
             _ if is_recent => Connectivity::Connected,
             ReadinessState::Isolated(_) | ReadinessState::Removed => Connectivity::Isolated,

@@ -157,7 +157,7 @@ impl Consensus {
 
     /// Waits until this node's connectivity has been at least as bad as `limit` for a sustained period.
     pub fn connectivity_lost(&self, limit: Connectivity) -> impl Future<Output = ()> + Send + use<> {
-        let mut connectivity = self.readiness.connectivity.clone();
+        let mut connectivity = self.readiness.connectivity.subscribe();
         async move {
             // The channel closes only on shutdown, which closes the streams anyway.
             if connectivity.wait_for(|connectivity| *connectivity >= limit).await.is_err() {

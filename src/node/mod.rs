@@ -558,12 +558,16 @@ fn http_options(config: &Config, connections: Arc<Connections>, origins: Arc<Ori
 #[cfg(test)]
 mod tests {
     use std::io::{Read as _, Write as _};
-    use std::net::TcpStream;
+    use std::net::{TcpListener, TcpStream};
     use std::sync::{Barrier, mpsc};
 
+    use futures_util::FutureExt as _;
     use kvorum_config::{Options, ServeArgs};
+    use kvorum_core::command::Command;
 
+    use super::replica::testing::eventually;
     use super::*;
+    use crate::service::{Connectivity, Credentials};
 
     /// Sends a GET request and returns the raw response.
     fn get(addr: SocketAddr, path: &str) -> String {
@@ -607,10 +611,8 @@ mod tests {
         assert_eq!(failed.as_deref(), Ok("Raft panicked"));
     }
 
-    #[test]
-    fn etcd_api_responds_while_raft_threads_are_busy() {
-        let dir = tempfile::tempdir().unwrap();
-        let node = start(&dir);
+    /// Blocks the only Raft thread until the returned sender is dropped.
+    fn hang_raft(node: &Node) -> mpsc::SyncSender<()> {
         let (release, busy) = mpsc::sync_channel::<()>(1);
         let started = Arc::new(Barrier::new(2));
         let task_started = Arc::clone(&started);
@@ -619,7 +621,79 @@ mod tests {
             let _ = busy.recv();
         });
         started.wait();
+        release
+    }
+
+    #[test]
+    fn etcd_api_responds_while_raft_threads_are_busy() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = start(&dir);
+        let release = hang_raft(&node);
         assert!(get(node.grpc_addr().unwrap(), "/version").contains("etcdserver"));
         drop(release);
+    }
+
+    /// Reads from `stream` until `expected` has arrived.
+    #[track_caller]
+    fn read_until(stream: &mut TcpStream, expected: &str) {
+        let deadline = std::time::Instant::now() + Duration::from_secs(60);
+        let mut text = String::new();
+        while !text.contains(expected) {
+            let mut buffer = [0; 1_024];
+            let count = stream.read(&mut buffer).unwrap_or_default();
+            assert!(count > 0 && std::time::Instant::now() < deadline, "no {expected:?} in {text}");
+            text += &String::from_utf8_lossy(&buffer[..count]);
+        }
+    }
+
+    /// Watches the key `k` through the HTTP API, and through etcd's as a client that requires a leader.
+    fn watch_on_both_ports(node: &Node) -> [TcpStream; 2] {
+        let create = r#"{"create_request":{"key":"aw=="}}"#;
+        [(node.http_addr(), "GET /v1/watch?key=k", ""), (node.grpc_addr().unwrap(), "POST /v3/watch", create)]
+            .map(|(addr, request, body)| {
+                let mut stream = TcpStream::connect(addr).unwrap();
+                stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+                let headers = format!(
+                    "Host: {addr}\r\nGrpc-Metadata-Hasleader: true\r\nContent-Length: {}",
+                    body.len()
+                );
+                write!(stream, "{request} HTTP/1.1\r\n{headers}\r\n\r\n{body}").unwrap();
+                read_until(&mut stream, "created");
+                stream
+            })
+    }
+
+    #[test]
+    fn hung_raft_thread_ends_watches_until_it_resumes() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = start(&dir);
+        let runtime = node.runtime.0.as_ref().unwrap();
+        let caller = node.service.caller(Credentials::default()).with_timeout(Duration::from_secs(60));
+        let is_leaderless =
+            || node.service.wait_disconnected(Connectivity::Leaderless).now_or_never().is_some();
+
+        // The only member of a cluster would keep its watches.
+        let learner = TcpListener::bind("127.0.0.1:0").unwrap();
+        let member = crate::Member { addr: learner.local_addr().unwrap().to_string() };
+        runtime.block_on(caller.init(Vec::new())).unwrap();
+        runtime.block_on(caller.write(Command::put("k", "before"))).unwrap();
+        runtime.block_on(node.service.node.raft.add_learner(2, member, false)).unwrap();
+        eventually(|| {
+            node.service.consensus.raft_status().membership.nodes().count() == 2 && !is_leaderless()
+        });
+
+        let watches = watch_on_both_ports(&node);
+        let release = hang_raft(&node);
+        for mut watch in watches {
+            read_until(&mut watch, "no leader");
+        }
+
+        drop(release);
+        eventually(|| !is_leaderless());
+        let watches = watch_on_both_ports(&node);
+        runtime.block_on(caller.write(Command::put("k", "after"))).unwrap();
+        for mut watch in watches {
+            read_until(&mut watch, "mod_revision");
+        }
     }
 }

@@ -284,6 +284,7 @@ pub async fn start_replica(
         runtime,
     );
     let service = Service::start(node, inbound.clone(), admission, signed_tokens);
+    service.consensus.readiness.start_watchdog(&service.node.runtime)?;
 
     let consensus = Arc::clone(&service.consensus);
     let members = Arc::clone(&service.members);

@@ -11,9 +11,11 @@ mod runtime;
 #[cfg(feature = "simulation")]
 pub(crate) use self::runtime::Runtime;
 #[cfg(feature = "simulation")]
-pub(crate) use crate::simulation::{Handle, nearest, rest, spawn, spawn_blocking, spawn_waiting};
+pub(crate) use crate::simulation::{
+    Handle, nearest, repeat_apart, rest, spawn, spawn_blocking, spawn_waiting,
+};
 #[cfg(not(feature = "simulation"))]
-pub(crate) use real::{Handle, Runtime, nearest, rest, spawn, spawn_blocking, spawn_waiting};
+pub(crate) use real::{Handle, Runtime, nearest, repeat_apart, rest, spawn, spawn_blocking, spawn_waiting};
 
 /// Runs blocking work. If it is large and the runtime is multi-threaded, moves the thread's other tasks away
 /// first.
@@ -27,6 +29,8 @@ pub(crate) fn run_blocking<T>(is_large: bool, work: impl FnOnce() -> T) -> T {
 #[cfg(not(feature = "simulation"))]
 mod real {
     use std::future::Future;
+    use std::io;
+    use std::ops::ControlFlow;
     use std::time::Duration;
 
     pub(crate) use openraft::TokioRuntime as Runtime;
@@ -48,6 +52,22 @@ mod real {
     ) -> JoinHandle<T> {
         let inside = runtime.clone();
         runtime.spawn_blocking(move || inside.block_on(work))
+    }
+
+    /// Calls `check` after each `interval` until it breaks, on a thread called `name` that goes on while the runtime hangs.
+    pub(crate) fn repeat_apart(
+        name: &str,
+        _runtime: &Handle,
+        interval: Duration,
+        mut check: impl FnMut() -> ControlFlow<()> + Send + 'static,
+    ) -> io::Result<()> {
+        let repeat = move || {
+            std::thread::sleep(interval);
+            while check().is_continue() {
+                std::thread::sleep(interval);
+            }
+        };
+        std::thread::Builder::new().name(name.to_owned()).spawn(repeat).map(drop)
     }
 
     /// Sleeps in work that already blocks its thread. It needs no timer, which may shut down before that work

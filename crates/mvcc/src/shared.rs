@@ -52,6 +52,8 @@ pub(super) struct Shared {
     pub(super) live_value_bytes: AtomicU64,
     /// See [`crate::Store::deletion_progress`].
     pub(super) deletion_progress: AtomicU64,
+    /// Number of keys that write sessions have scanned.
+    pub(super) scanned_by_writes: AtomicU64,
     /// The highest number of a blob file that is not to be merged with others.
     pub(super) merged_blob_files: AtomicU64,
     /// Admits one writer at a time.

@@ -103,6 +103,7 @@ impl Store {
                 copied_bytes,
                 live_value_bytes: AtomicU64::new(live_value_bytes),
                 deletion_progress: AtomicU64::new(0),
+                scanned_by_writes: AtomicU64::new(0),
                 merged_blob_files: AtomicU64::new(0),
                 write_lock: Mutex::default(),
             }),
@@ -295,6 +296,11 @@ impl Store {
     /// Returns a count that grows for as long as a large deletion makes progress.
     pub fn deletion_progress(&self) -> u64 {
         self.shared.deletion_progress.load(Ordering::Relaxed)
+    }
+
+    /// Returns a count that grows for as long as a large deletion or a transaction's scan makes progress.
+    pub fn write_progress(&self) -> u64 {
+        self.deletion_progress() + self.shared.scanned_by_writes.load(Ordering::Relaxed)
     }
 
     /// Bumps the revision to `revision`, and leaves a gap after `committed`. The caller must have exclusive use of the

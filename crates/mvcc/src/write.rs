@@ -452,6 +452,11 @@ impl Source for WriteSession<'_> {
         scan_budget: &ScanBudget<'_>,
         visit: Visitor<'_>,
     ) -> Result<(), ReadError> {
+        let visit: Visitor<'_> = &mut |item| {
+            self.shared.scanned_by_writes.fetch_add(1, Ordering::Relaxed);
+            visit(item)
+        };
+
         if at.is_some() {
             let view = View { gaps: Some(&self.overlay.gaps), ..View::new(self.shared)? };
             return Source::walk(&view, keys, at, count_only, scan_budget, visit);

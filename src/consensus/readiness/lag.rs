@@ -37,15 +37,15 @@ impl LagTracker {
     }
 }
 
-/// Finds since when this node's log has lacked committed entries without growing.
+/// Finds since when this node's log or its apply has lacked committed entries without advancing.
 #[derive(Debug, Default)]
 pub(super) struct StallTracker {
-    /// The last committed index in the log, and when it was first known to be too low.
+    /// The position, such as the last committed index in the log, and when it was first known to be too low.
     lacking: Option<(u64, Instant)>,
 }
 
 impl StallTracker {
-    /// Records the index at which the log ends, if it is `lacking` later entries. Returns since when that has been so.
+    /// Records the position, if it is `lacking` later entries. Returns since when that has been so.
     pub(super) fn record(&mut self, lacking: Option<u64>, now: Instant) -> Option<Instant> {
         let since = self.lacking.filter(|(index, _)| Some(*index) == lacking).map_or(now, |(_, since)| since);
         self.lacking = lacking.map(|index| (index, since));

@@ -86,17 +86,25 @@ impl LeaderChangeLogger {
         self.logged_not_ready = Some(state.clone());
     }
 
-    /// Warns once if a node that has a leader receives no entries.
+    /// Warns once if a node that has a leader receives or applies no entries.
     fn log_stall(&mut self, state: &ReadinessState) {
-        let is_stalled = matches!(state, ReadinessState::LogStalled(_));
+        let is_stalled = matches!(state, ReadinessState::LogStalled(_) | ReadinessState::ApplyStalled(_));
         let is_logged = self.logged_not_ready.as_ref().is_some_and(|logged| logged.is_same_kind(state));
         if is_stalled && !is_logged {
             let reason = state.not_ready_reason(self.node).unwrap_or_default();
-            tracing::warn!(
-                code = "log_stalled",
-                reason,
-                "receiving no log entries; ending the watches that require a leader"
-            );
+            if matches!(state, ReadinessState::LogStalled(_)) {
+                tracing::warn!(
+                    code = "log_stalled",
+                    reason,
+                    "receiving no log entries; ending the watches that require a leader"
+                );
+            } else {
+                tracing::warn!(
+                    code = "apply_stalled",
+                    reason,
+                    "applying no log entries; ending the watches that require a leader"
+                );
+            }
         }
         self.logged_not_ready = is_stalled.then(|| state.clone());
     }

@@ -16,6 +16,8 @@ pub(crate) enum ReadinessState {
     /// There is a leader, but for a long time none of the entries that this node lacks has reached its log, which ends at
     /// this index.
     LogStalled(u64),
+    /// There is a leader, but for a long time apply has made no progress with the entries after this index.
+    ApplyStalled(u64),
     /// No leader can confirm its leadership with a quorum.
     NoLeader(String),
     /// There is a leader, but its messages do not reach this node.
@@ -26,7 +28,7 @@ pub(crate) enum ReadinessState {
 
 impl ReadinessState {
     pub(super) fn has_leader(&self) -> bool {
-        matches!(self, Self::Ready | Self::Behind { .. } | Self::LogStalled(_))
+        matches!(self, Self::Ready | Self::Behind { .. } | Self::LogStalled(_) | Self::ApplyStalled(_))
     }
 
     /// Returns whether both are the same variant, ignoring their fields.
@@ -44,6 +46,9 @@ impl ReadinessState {
             }
             Self::LogStalled(logged) => format!(
                 "node {node} hears from the leader, but receives no entries after log index {logged}; unless it is receiving a snapshot, check its disk, and that large packets reach it (MTU)"
+            ),
+            Self::ApplyStalled(applied) => format!(
+                "node {node} has committed entries after log index {applied}, but makes no progress in applying them; check its data disk"
             ),
             Self::NoLeader(reason) => format!("no confirmed leader: {reason}"),
             Self::Isolated(leader) => format!(

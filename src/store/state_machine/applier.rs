@@ -1,7 +1,7 @@
 //! Applies log entries in write batches, and responds only after a batch has committed.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -63,6 +63,8 @@ pub(super) struct Applier {
     timer: ApplyTimer,
     /// The entries that were executed recently. Each counts at once, because a batch can take seconds on a starved node.
     executed: Mutex<RecentBytes>,
+    /// Number of commands executed, including those of the current batch.
+    steps: AtomicU64,
     /// Set once the `ApplyTwice` mutant has nothing left to apply twice.
     has_applied: AtomicBool,
 }
@@ -83,6 +85,7 @@ impl Applier {
             slow,
             timer: ApplyTimer::default(),
             executed: Mutex::new(RecentBytes::new(tokio::time::Instant::now())),
+            steps: AtomicU64::new(0),
             has_applied,
         }
     }
@@ -109,10 +112,20 @@ impl Applier {
     /// Spends the time that the simulation charges for executing `batch`, whose entries count as executed meanwhile.
     #[cfg(feature = "simulation")]
     async fn simulate_execution(&self, batch: &[EntryResponder<TypeConfig>]) {
+        use crate::simulation::{current_node, world};
+        const STEP: Duration = Duration::from_secs(5);
+
         for (entry, _) in batch {
-            let time = crate::simulation::world().apply_time(crate::simulation::current_node());
-            if !time.is_zero() {
-                tokio::time::sleep(time).await;
+            while world().is_apply_hung(current_node()) {
+                tokio::time::sleep(STEP).await;
+            }
+
+            // A slow entry makes progress, as a large deletion does.
+            let mut time = world().apply_time(current_node());
+            while !time.is_zero() {
+                tokio::time::sleep(time.min(STEP)).await;
+                time = time.saturating_sub(STEP);
+                self.steps.fetch_add(1, Ordering::Relaxed);
             }
             self.record_progress(entry);
         }
@@ -186,6 +199,12 @@ impl StateMachineStore {
     /// Returns the bytes of the entries that this node has executed recently.
     pub(crate) fn recently_executed(&self) -> RecentBytes {
         *self.shared.applier.executed.lock()
+    }
+
+    /// Returns a number that changes for as long as apply makes progress, even within one command.
+    pub(crate) fn apply_progress(&self) -> u64 {
+        let steps = self.shared.applier.steps.load(Ordering::Relaxed);
+        self.applied_index().load(Ordering::Acquire) + steps + self.mvcc().write_progress()
     }
 
     /// Applies all `entries`, batching those that are immediately available.
@@ -323,6 +342,7 @@ impl StateMachineStore {
         let mut record_time = self.apply_timer().start(commands);
         batch.apply(entry, commands, has_responder.then_some(max_bytes), |outcome| {
             record_time();
+            self.shared.applier.steps.fetch_add(1, Ordering::Relaxed);
             // Charge the memory budget only now, so that it cannot affect the stored state.
             outcomes.push(outcome.reserve_in(inflight));
         })?;

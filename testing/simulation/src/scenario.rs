@@ -124,6 +124,10 @@ enum Fault {
     IsolateLeaderWithHungFollower,
     /// The leader's Raft thread hangs, and so does the disk of the follower with the highest id.
     HangLeaderAndFollowerDisk,
+    /// The Raft thread of this node hangs for this long. Node 1 leads.
+    HangRaft(NodeId, u64),
+    /// The apply of this node hangs for this long.
+    HangApply(NodeId, u64),
     /// This node is partitioned from all others.
     Isolate(NodeId),
     /// This node loses power together with the leader, and starts again without it.
@@ -263,6 +267,8 @@ pub(crate) struct Observed {
     canceled_watches: usize,
     /// Time from the fault until the last of them did.
     cancellation_ms: Option<u128>,
+    /// Number of nodes that still cancel them at the end.
+    leaderless_nodes: usize,
     /// Number of nodes that cancel all watches at the end, because the cluster makes progress without them.
     isolated_nodes: usize,
     /// Number of leases that expired although their clients kept renewing them.
@@ -424,9 +430,9 @@ fn record_cancellations(cluster: &Cluster) -> Rc<RefCell<Vec<Instant>>> {
     times
 }
 
-fn count_isolated(cluster: &Cluster) -> usize {
+fn count_disconnected(cluster: &Cluster, limit: Connectivity) -> usize {
     let services = cluster.all().into_iter().filter_map(|node| cluster.service(node));
-    let signals = services.map(|(_, service)| service.wait_disconnected(Connectivity::Isolated));
+    let signals = services.map(|(_, service)| service.wait_disconnected(limit));
     signals.filter_map(futures_util::FutureExt::now_or_never).count()
 }
 
@@ -725,7 +731,8 @@ impl Scenario {
             failed_reads: clients.failures.borrow().iter().filter(is_failed_read).count(),
             canceled_watches: cancellations.borrow().len(),
             cancellation_ms: cancellations.borrow().last().map(|at| (*at - begin).as_millis()),
-            isolated_nodes: count_isolated(cluster),
+            leaderless_nodes: count_disconnected(cluster, Connectivity::Leaderless),
+            isolated_nodes: count_disconnected(cluster, Connectivity::Isolated),
             lost_leases: leases.iter().filter(is_lost).count(),
             catch_up_ms: caught_up.map(|it| it.as_millis()),
             stalled_disks: statuses.iter().filter(|it| it.stalled_fsync_seconds.is_some()).count(),
@@ -899,6 +906,21 @@ impl Scenario {
             Fault::HangLeaderAndFollowerDisk => {
                 slow_disks(&[follower], 1_000_000);
                 cluster.service(leader).into_iter().for_each(|(scope, _)| scope.pause_raft());
+            }
+            Fault::HangRaft(node, ms) => {
+                let (scope, _) = cluster.service(node).ok_or_else(|| io::Error::other("the node is down"))?;
+                scope.pause_raft();
+                spawn_local(async move {
+                    sleep(Duration::from_millis(ms)).await;
+                    scope.resume();
+                });
+            }
+            Fault::HangApply(node, ms) => {
+                world::hang_apply(node, true);
+                spawn_local(async move {
+                    sleep(Duration::from_millis(ms)).await;
+                    world::hang_apply(node, false);
+                });
             }
             Fault::Isolate(node) => {
                 net::cut(&[links(&[node], &cluster.all()), links(&cluster.all(), &[node])].concat())

@@ -26,6 +26,7 @@ struct Machine {
     apply: Duration,
     /// Extra time for the next one, as if it deleted many keys.
     next_apply: Duration,
+    is_apply_hung: bool,
     /// Wall clock skew, in nanoseconds.
     skew: i64,
     /// What another program has left free on the disks of the data directory and of the log.
@@ -49,6 +50,11 @@ pub(crate) fn slow_apply(node: NodeId, time: Duration) {
 /// Makes a node take `time` longer for its next log entry.
 pub(crate) fn stall_apply(node: NodeId, time: Duration) {
     MACHINES.with_borrow_mut(|machines| machines.entry(node).or_default().next_apply = time);
+}
+
+/// Sets whether a node's apply hangs, without any progress.
+pub(crate) fn hang_apply(node: NodeId, is_hung: bool) {
+    MACHINES.with_borrow_mut(|machines| machines.entry(node).or_default().is_apply_hung = is_hung);
 }
 
 /// Leaves only `free` bytes on the disk of a node's log or data directory. `None` frees the disk.
@@ -119,6 +125,10 @@ impl World for SeededWorld {
             let machine = machines.entry(node).or_default();
             machine.apply + std::mem::take(&mut machine.next_apply)
         })
+    }
+
+    fn is_apply_hung(&self, node: NodeId) -> bool {
+        machine(node).is_apply_hung
     }
 
     fn job_time(&self, _node: NodeId) -> Duration {

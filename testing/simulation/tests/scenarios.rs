@@ -265,6 +265,40 @@ fn node_whose_raft_thread_hangs_vouches_for_nothing() {
 }
 
 #[test]
+fn member_that_hangs_cancels_its_watches_until_it_resumes() {
+    for fault in ["hang_raft", "hang_apply"] {
+        for node in [1, 3] {
+            let mut scenario = json!({"fault": {fault: [node, 55_000]}, "seconds": 36});
+            assert_observed(&scenario, &json!({"canceled_watches": 1, "leaderless_nodes": 1}));
+            scenario["seconds"] = json!(70);
+            assert_observed(&scenario, &json!({"canceled_watches": 1, "leaderless_nodes": 0}));
+        }
+    }
+}
+
+#[test]
+fn follower_that_hangs_briefly_keeps_its_watches() {
+    for fault in ["hang_raft", "hang_apply"] {
+        let scenario = json!({"fault": {fault: [3, 20_000]}, "seconds": 40});
+        assert_observed(&scenario, &json!({"canceled_watches": 0}));
+    }
+}
+
+#[test]
+fn only_member_keeps_its_watches_while_it_hangs() {
+    for fault in ["hang_raft", "hang_apply"] {
+        let scenario = json!({"fault": {fault: [1, 45_000]}, "voters": 1, "seconds": 60});
+        assert_observed(&scenario, &json!({"canceled_watches": 0}));
+    }
+}
+
+#[test]
+fn leader_whose_disk_hangs_cancels_its_watches() {
+    let scenario = json!({"fault": {"leader_fsync": 1_000_000}, "seconds": 40});
+    assert_observed(&scenario, &json!({"canceled_watches": 1}));
+}
+
+#[test]
 fn slow_apply_cancels_no_watch() {
     for nodes in [json!([3]), json!([1, 2, 3])] {
         assert_at_most(&json!({"apply_stall": [nodes, 100_000], "seconds": 110}), &[("canceled_watches", 0)]);

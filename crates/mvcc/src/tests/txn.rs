@@ -785,3 +785,27 @@ fn compaction_deletes_old_history_and_keeps_readable_revisions() {
     assert_eq!((entries(schema::HISTORY), entries(schema::CHANGES)), (0, 2));
     assert_eq!(store.hash_at(10_000).unwrap(), store.changes(10_000, 1).unwrap()[0].hash);
 }
+
+#[test]
+fn scan_in_a_write_session_counts_as_progress() {
+    let (_dir, store) = fresh();
+    super::put(&store, "a", "1");
+    let revision = super::put(&store, "b", "2");
+    let session = store.begin();
+    for at in [None, Some(revision)] {
+        let mut seen = vec![store.write_progress()];
+        let walked = crate::range::Source::walk(
+            &session,
+            &KeyRange::all(),
+            at,
+            false,
+            &ScanBudget::unlimited(),
+            &mut |_| {
+                seen.push(store.write_progress());
+                Ok(std::ops::ControlFlow::Continue(()))
+            },
+        );
+        walked.unwrap();
+        assert_eq!(seen, [seen[0], seen[0] + 1, seen[0] + 2], "{at:?}");
+    }
+}

@@ -85,7 +85,7 @@ impl PermanentFault {
     pub(super) fn excuses_silence(&self) -> bool {
         match self {
             Self::LowDisk { and: Some(next), .. } => next.excuses_silence(),
-            fault => matches!(fault, Self::Paused | Self::HungRaft | Self::SlowApply(_)),
+            fault => matches!(fault, Self::Paused | Self::SlowApply(_)),
         }
     }
 
