@@ -7,6 +7,10 @@
 //! A node that starts derives its first samples from its revision times. Otherwise a cluster that is restarted
 //! more often than the retention period would never compact.
 //!
+//! The default retention promises only its period. Its minimum number of revisions is given up when the store has nearly
+//! filled a voter's disk or quota. Any voter may propose that compaction, because a member that has joined recently
+//! knows no revision's age, and may be the leader or the one that is short of space.
+//!
 //! Watchers do not hold back compaction. With the default retention, one that still needs the compacted
 //! history has a client that has read nothing for a day, or started that far back. With a shorter retention
 //! it is canceled with `compacted`, as in etcd. Clients can still compact on their own.
@@ -15,17 +19,22 @@ use std::collections::VecDeque;
 use std::sync::Weak;
 use std::time::Duration;
 
-use kvorum_config::HistoryRetention;
+use kvorum_api::LowDisk;
+use kvorum_config::{HistoryRetention, UNSET};
+use kvorum_core::NodeId;
 use kvorum_core::auth::Principal;
-use kvorum_core::command::{AlarmKind, Command, OutcomeResult, Rejection, Write};
+use kvorum_core::command::{AlarmKind, Command, OutcomeResult, Proposal, Rejection, Write};
+use kvorum_core::memory_budget::FlowKey;
 use kvorum_mvcc::OLDEST_REVISION;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Maintenance;
+use crate::admission::stages::StageTimer;
 use crate::backups::revision_times::Mark;
 use crate::consensus::raft_status::RaftStatus;
 use crate::openraft_network::forward::ForwardError;
+use crate::tasks::housekeeping;
 
 /// Minimum number of samples per retention period. History is retained up to one sampling interval too long.
 const MIN_SAMPLES: u32 = 10;
@@ -36,6 +45,14 @@ const INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_millis(100), Durat
 /// Fraction of the retention period (1/N) that the gap between two revision times counts for at most. They
 /// are by the wall clock, so a longer gap may be a clock jump.
 const GAP_DIVISOR: u32 = 100;
+/// Interval between checks for a shortage of space.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum interval between a node's compactions for space. Each makes all members defragment.
+const SPACE_COMPACTION_INTERVAL: Duration = Duration::from_secs(60);
+/// Delay after one has failed.
+const SPACE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Fraction of the quota (1/N) that must be free. It exceeds what disarms the alarm, and leaves time to defragment.
+const QUOTA_HEADROOM_DIVISOR: u64 = 4;
 
 /// Runs the compactor until Raft stops, as signaled by `raft_status`, or the node is dropped. `marks` are the
 /// revision times from before the node started, oldest first.
@@ -46,25 +63,41 @@ pub(super) async fn run(
     mut raft_status: watch::Receiver<RaftStatus>,
 ) {
     let mut sampler = RevisionSampler::resume(retention, marks, Instant::now());
+    let is_default = retention == HistoryRetention::DEFAULT;
+    let mut next_regular = Instant::now();
+    let mut next_for_space = Instant::now();
     loop {
         let Some(maintenance) = maintenance.upgrade() else { return };
 
         // Every node samples, so that a new leader can compact at once.
         let due = maintenance.sample_revision(&mut sampler);
-        if let Some(revision) = due
-            && maintenance.consensus.is_leader()
-            && let Err(error) = maintenance.compact_as_leader(revision).await
-        {
-            tracing::debug!(revision, %error, "auto-compaction failed; will retry");
+        if Instant::now() >= next_regular {
+            if let Some(revision) = due
+                && maintenance.consensus.is_leader()
+                && let Err(error) = maintenance.compact_as_leader(revision).await
+            {
+                tracing::debug!(revision, %error, "auto-compaction failed; will retry");
+            }
+            next_regular = Instant::now() + sample_interval(retention);
+        }
+
+        if is_default && Instant::now() >= next_for_space {
+            let pause = maintenance.compact_if_short_of_space(&sampler).await;
+            next_for_space = Instant::now() + pause;
         }
 
         drop(maintenance);
-        let has_stopped =
-            tokio::time::timeout(sample_interval(retention), raft_status.wait_for(|_| false)).await.is_ok();
+        let next = if is_default { housekeeping::next_run(SPACE_CHECK_INTERVAL) } else { next_regular };
+        let has_stopped = tokio::time::timeout_at(next, raft_status.wait_for(|_| false)).await.is_ok();
         if has_stopped {
             return;
         }
     }
+}
+
+/// Returns whether the store itself has nearly filled one of a member's `low_disks` that holds history.
+fn is_filled_by_store(low_disks: &[LowDisk]) -> bool {
+    low_disks.iter().any(|disk| !disk.is_log_disk && disk.is_mostly_own())
 }
 
 /// Returns the sampling interval.
@@ -97,9 +130,13 @@ impl RevisionSampler {
         let mut samples = VecDeque::new();
         let mut by = now;
         let mut later_ms = 0_u64;
+        let max_gap = retention.time / GAP_DIVISOR;
+        // The default period is a promise, so leave out as much as a clock jump can add.
+        let mut margin = if retention == HistoryRetention::DEFAULT { max_gap } else { Duration::ZERO };
         for Mark { time_ms, revision } in marks.into_iter().rev() {
-            let gap = Duration::from_millis(later_ms.saturating_sub(time_ms));
-            let Some(earlier) = by.checked_sub(gap.min(retention.time / GAP_DIVISOR)) else { break };
+            let gap = Duration::from_millis(later_ms.saturating_sub(time_ms)).min(max_gap);
+            let Some(earlier) = by.checked_sub(gap.saturating_sub(margin)) else { break };
+            margin = margin.saturating_sub(gap);
             by = earlier;
             later_ms = time_ms;
             samples.push_front(Sample { revision, by });
@@ -110,14 +147,27 @@ impl RevisionSampler {
     /// Records that `revision` was reached by `now`. Returns the revision to compact to, if it is above
     /// `compacted`.
     fn record(&mut self, revision: i64, compacted: i64, now: Instant) -> Option<i64> {
+        // The last sample is not needed if the new one follows its predecessor within the sampling interval.
+        let interval = sample_interval(self.retention);
+        if self.samples.iter().nth_back(1).is_some_and(|sample| now.duration_since(sample.by) < interval) {
+            self.samples.pop_back();
+        }
+
         let time = self.retention.time;
         let is_old = |sample: &Sample| now.duration_since(sample.by) >= time;
         self.samples.push_back(Sample { revision, by: now });
         while self.samples.get(1).is_some_and(is_old) {
             self.samples.pop_front();
         }
-        let old = self.samples.front().copied().filter(is_old)?;
-        let due = old.revision.min(revision.saturating_sub(self.retention.revisions));
+        self.due(self.retention.revisions, compacted)
+    }
+
+    /// Returns the revision to compact to as of the last sample, if it is above `compacted`. That retains the period,
+    /// and at least `revisions`.
+    fn due(&self, revisions: i64, compacted: i64) -> Option<i64> {
+        let last = self.samples.back()?;
+        let old = self.samples.front().filter(|it| last.by.duration_since(it.by) >= self.retention.time)?;
+        let due = old.revision.min(last.revision.saturating_sub(revisions));
         (due > compacted.max(OLDEST_REVISION)).then_some(due)
     }
 }
@@ -134,20 +184,87 @@ impl Maintenance {
         due.filter(|due| store.gap_end(*due).is_none())
     }
 
+    /// Compacts the history that is older than the retention period, if a voter needs the space. Returns how long to
+    /// wait before the next call.
+    async fn compact_if_short_of_space(&self, sampler: &RevisionSampler) -> Duration {
+        let Some(revision) = self.past_period(sampler) else { return Duration::ZERO };
+        let Some(member) = self.voter_short_of_space() else { return Duration::ZERO };
+        if self.consensus.is_learner() || !self.leader_has_default_retention() {
+            return Duration::ZERO;
+        }
+
+        if let Err(error) = self.compact_through_leader(revision).await {
+            tracing::debug!(revision, %error, "auto-compaction failed; will retry");
+            return SPACE_RETRY_INTERVAL;
+        }
+        tracing::info!(member, revision, "a voter is short of space; retaining only 24 hours of history");
+        SPACE_COMPACTION_INTERVAL
+    }
+
+    /// Returns the revision to compact to if only the retention period counts.
+    fn past_period(&self, sampler: &RevisionSampler) -> Option<i64> {
+        let store = self.node.state_machine.mvcc();
+        // A compaction in a gap extends to its end, which may be within the period.
+        sampler.due(0, store.compacted_revision()).filter(|due| store.gap_end(*due).is_none())
+    }
+
+    /// Returns a voter whose disk the store has nearly filled, or this node if its quota is nearly used up.
+    fn voter_short_of_space(&self) -> Option<NodeId> {
+        let quota = self.node.backend_quota.read();
+        let is_near_quota = quota.is_some_and(|(used, limit)| used > limit - limit / QUOTA_HEADROOM_DIVISOR);
+        if is_near_quota || is_filled_by_store(&self.node.space.low_disks()) {
+            return Some(self.node.id());
+        }
+
+        let membership = self.consensus.raft_status().membership;
+        let statuses = self.peers.statuses.borrow();
+        membership
+            .voter_ids()
+            .find(|id| matches!(statuses.get(id), Some(Ok(status)) if is_filled_by_store(&status.low_disks)))
+    }
+
+    /// Returns whether the leader, whose retention applies to the cluster, is this node or has reported the default.
+    fn leader_has_default_retention(&self) -> bool {
+        let Some(leader) = self.consensus.raft_status().leader else { return false };
+        if leader == self.node.id() {
+            return true;
+        }
+        let statuses = self.peers.statuses.borrow();
+        let Some(Ok(status)) = statuses.get(&leader) else { return false };
+        status.settings.get("auto_compaction_retention").is_some_and(|retention| retention == UNSET)
+    }
+
     /// Compacts to `revision` if a quorum confirms that this node is the leader.
     async fn compact_as_leader(&self, revision: i64) -> Result<(), ForwardError> {
+        let proposal = self.compaction_proposal(revision)?;
+        self.consensus.read_index.get_as_leader().await?;
+        let outcome = self.consensus.propose(proposal, self.node.deadline()).await?;
+        self.record_compaction(revision, &outcome.result)
+    }
+
+    /// Compacts to `revision`, whichever node is the leader.
+    async fn compact_through_leader(&self, revision: i64) -> Result<(), ForwardError> {
+        let proposal = self.compaction_proposal(revision)?;
+        let timer = StageTimer::start();
+        let committed =
+            self.consensus.commit(FlowKey::default(), &proposal, self.node.deadline(), &timer).await;
+        let outcome = committed.map_err(|error| ForwardError::Unavailable(error.to_string()))?;
+        self.record_compaction(revision, &outcome.result)
+    }
+
+    fn compaction_proposal(&self, revision: i64) -> Result<Proposal, ForwardError> {
         // Every attempt would be rejected, and only add an entry to the log.
         if let Some(alarm) = self.node.state_machine.mvcc().alarm_of(AlarmKind::Corrupt) {
             let reason = format!("compaction skipped: the alarm {alarm} is raised");
             return Err(ForwardError::Unavailable(reason));
         }
-        self.consensus.read_index.get_as_leader().await?;
         // Compaction needs a principal once authentication is enabled.
-        let command = Command::new(Write::Compact { revision }).with_principal(Principal::Operator);
-        let deadline = self.node.deadline();
-        let outcome = self.consensus.propose(command.encode(), deadline).await?;
-        if let OutcomeResult::Rejected(rejection) = outcome.result {
-            // A client may have compacted first.
+        Ok(Command::new(Write::Compact { revision }).with_principal(Principal::Operator).encode())
+    }
+
+    fn record_compaction(&self, revision: i64, result: &OutcomeResult) -> Result<(), ForwardError> {
+        if let OutcomeResult::Rejected(rejection) = result {
+            // A client or another member may have compacted first.
             let is_done = matches!(rejection, Rejection::Compacted { .. });
             return if is_done { Ok(()) } else { Err(ForwardError::Unavailable(rejection.to_string())) };
         }
@@ -209,6 +326,46 @@ mod tests {
             let mut sampler = RevisionSampler::resume(retention, (1..=150).map(mark).collect(), start);
             assert_eq!(sampler.record(150, 0, start), Some(due), "after a jump of {jump} minutes");
             assert_eq!(sampler.record(150, due, start + MINUTE * 10), Some(due + 10));
+        }
+    }
+
+    #[test]
+    fn shortage_gives_up_the_revision_count_but_not_the_period() {
+        let (start, mut sampler) = (Instant::now(), sampler(24 * 60, 1_000_000));
+        let day: i64 = 24 * 3_600;
+        // Revision N is reached after N seconds, and each is sampled.
+        for second in 0..2 * day {
+            assert_eq!(sampler.record(second, 0, start + Duration::from_secs(second.cast_unsigned())), None);
+            let due = sampler.due(0, 0);
+            assert!(due.is_none_or(|due| due <= second - day), "{due:?} after {second} s");
+            assert!(due.unwrap_or(0) >= second - day - 300, "{due:?} after {second} s");
+            assert!(sampler.samples.len() <= MAX_SAMPLES as usize);
+        }
+        assert_eq!(sampler.due(0, day), None);
+    }
+
+    #[test]
+    fn default_period_is_not_shortened_by_a_clock_jump_before_a_restart() {
+        let start = Instant::now();
+        // Revision N is reached after N minutes, and the clock jumps at revision 1,500.
+        for jump in [0, 10, 25 * 60, 365 * 24 * 60] {
+            let mark = |revision: i64| {
+                let minutes = revision + if revision >= 1_500 { jump } else { 0 };
+                Mark { time_ms: minutes.cast_unsigned() * 60_000, revision }
+            };
+            let marks = (1..=2_000).map(mark).collect();
+            let mut sampler = RevisionSampler::resume(HistoryRetention::DEFAULT, marks, start);
+            assert_eq!(sampler.record(2_000, 0, start), None);
+            let retained_minutes = 2_000 - sampler.due(0, 0).unwrap();
+            assert!((24 * 60..=24 * 60 + 15).contains(&retained_minutes), "{retained_minutes} after {jump}");
+        }
+    }
+
+    #[test]
+    fn shortage_counts_only_on_a_state_disk_that_the_store_has_filled() {
+        for (is_log_disk, own_bytes, expected) in [(false, 70, true), (false, 30, false), (true, 70, false)] {
+            let disk = LowDisk { is_log_disk, free_bytes: 20, reserve_bytes: 12, used_bytes: 80, own_bytes };
+            assert_eq!(is_filled_by_store(&[disk]), expected, "{disk:?}");
         }
     }
 

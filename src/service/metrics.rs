@@ -330,7 +330,7 @@ impl Service {
         out.gauge("compacted_revision", "Latest compacted revision", store.compacted_revision());
         out.counter(
             "auto_compactions",
-            "Automatic compactions started by this node as leader",
+            "Automatic compactions started by this node",
             self.maintenance.compactions.get(),
         );
         out.gauge("keys_estimate", "Estimated number of keys", store.approximate_keys());

@@ -189,6 +189,123 @@ async fn smallest_disk_raises_the_alarm_before_the_store_fills_it() {
     assert!(cluster.node(follower).is_running());
 }
 
+/// Overwrites one key with `count` values of 1 MB, and restarts a follower with revision times by which these are older
+/// than 24 hours. Returns that follower and the revision that was current 24 hours ago.
+async fn write_old_history(cluster: &mut TestCluster, count: u64, quota: u64) -> (NodeId, i64) {
+    // A gap between two revision times counts for at most 1% of the day, and the first 1% is left out.
+    const GAPS: i64 = 101;
+    let leader = cluster.leader().await;
+    for number in 0..count {
+        overwrite(cluster, leader, number).await.ok();
+    }
+    for _ in 0..GAPS {
+        cluster.put(leader, "small", "x").await.ok();
+    }
+    let old = cluster.converge().await.revision - GAPS;
+
+    let follower = cluster.other_than(leader);
+    let path = cluster.node(follower).data_dir().join("revision-times");
+    eventually("a time is recorded", async || path.metadata().map_err(|error| error.to_string())).await;
+    cluster.node(follower).terminate().await;
+    let mut file = std::fs::read(&path).unwrap();
+    file.truncate(16);
+    for gap in 0..=GAPS {
+        let sample = [gap * 15 * 60_000, old + gap, 0, 0].map(i64::to_le_bytes).concat();
+        file.extend(&sample);
+        file.extend(crc32c::crc32c(&sample).to_le_bytes());
+    }
+    std::fs::write(&path, file).unwrap();
+    cluster.node(follower).options_mut().quota_bytes = Some(ByteSize(quota));
+    cluster.node(follower).start().await;
+    (follower, old)
+}
+
+async fn overwrite(cluster: &TestCluster, via: NodeId, number: u64) -> TestResponse {
+    cluster.http.call("PUT", cluster.addr(via), "/v1/kv/large", &[], noise(number)).await
+}
+
+async fn check_compacted(cluster: &TestCluster, id: NodeId, revision: i64) -> Result<(), String> {
+    let compacted = cluster.status(id).await.compacted_revision;
+    assert!(compacted <= revision, "history within 24 hours is compacted, up to {compacted}");
+    if compacted == revision { Ok(()) } else { Err(format!("compacted up to {compacted}")) }
+}
+
+/// Leaves time for a compaction that must not happen: members learn of each other's disks and settings every 5 s.
+async fn assert_no_compaction(cluster: &TestCluster, old: i64) {
+    tokio::time::sleep(Duration::from_secs(8)).await;
+    assert!(cluster.converge().await.compacted_revision < old);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_history_is_compacted_before_it_exceeds_the_quota_of_a_follower() {
+    let mut cluster = Builder::new().bootstrap(3).await;
+    let (follower, old) = write_old_history(&mut cluster, 5, 8 * MIB).await;
+    assert_no_compaction(&cluster, old).await;
+
+    for number in 0..2 {
+        overwrite(&cluster, follower, number).await.ok();
+    }
+    eventually("old history is compacted", async || check_compacted(&cluster, follower, old).await).await;
+    assert!(!cluster.node(follower).log().contains("no_space"));
+
+    // Younger history stays, even if it stops writes.
+    eventually("puts are rejected", async || {
+        let response = overwrite(&cluster, follower, 0).await;
+        if response.status == 507 { Ok(()) } else { Err(response.text()) }
+    })
+    .await;
+    assert_eq!(cluster.converge().await.compacted_revision, old);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_history_is_compacted_under_an_alarm_unless_the_leader_has_an_explicit_retention() {
+    let keep_all = |options: &mut Options| options.auto_compaction_retention = Some("0".to_owned().into());
+    let mut cluster = Builder::new().options(keep_all).bootstrap(3).await;
+    for id in cluster.ids() {
+        // This applies from the node's next start.
+        cluster.node(id).options_mut().auto_compaction_retention = None;
+    }
+    let leader = cluster.leader().await;
+    let (follower, old) = write_old_history(&mut cluster, 6, 4 * MIB).await;
+    eventually("the alarm is raised", async || {
+        let status = cluster.status(leader).await;
+        if status.alarms.is_empty() { Err(format!("{status:?}")) } else { Ok(()) }
+    })
+    .await;
+    assert_no_compaction(&cluster, old).await;
+
+    for id in cluster.ids().into_iter().filter(|id| *id != follower) {
+        cluster.node(id).terminate().await;
+        cluster.node(id).start().await;
+        cluster.converge().await;
+    }
+    eventually("old history is compacted", async || check_compacted(&cluster, follower, old).await).await;
+    wait_until_puts_succeed(&cluster, follower).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_history_is_compacted_only_for_a_disk_that_the_store_fills() {
+    if !can_mount() {
+        return;
+    }
+    let mut cluster = Builder::new().disk_size(128 * MIB).bootstrap(3).await;
+    let (follower, old) = write_old_history(&mut cluster, 10, 0).await;
+    // The reserve is 16 MiB.
+    cluster.disks[&follower].leave_free(20 * MIB);
+    assert_no_compaction(&cluster, old).await;
+    cluster.disks[&follower].remove_filler();
+
+    // The smallest disk is that of a member that does not know how old the history is.
+    let smallest = cluster.other_than(follower);
+    cluster.disks[&smallest].leave_free(72 * MIB);
+    eventually("old history is compacted", async || {
+        let response = overwrite(&cluster, follower, 0).await;
+        assert!(matches!(response.status, 200..300 | 507), "{}", response.text());
+        check_compacted(&cluster, follower, old).await
+    })
+    .await;
+}
+
 /// Unlike large values, small ones are copied into the history, so deleting these takes more than the free space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deletion_that_does_not_fit_on_a_follower_is_rejected_and_the_runbook_frees_its_disk() {

@@ -20,7 +20,7 @@ pub struct HistoryRetention {
 
 impl HistoryRetention {
     /// The default retention: a small cluster never loses useful history, and a busy one still reclaims disk
-    /// space.
+    /// space. Unlike a configured one, it gives up its `revisions` when space runs short.
     pub const DEFAULT: Self = Self { time: Duration::from_secs(24 * 3_600), revisions: 1_000_000 };
     const NONE: Self = Self { time: Duration::ZERO, revisions: 0 };
 

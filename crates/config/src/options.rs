@@ -413,7 +413,7 @@ options! {
     auto_compaction_mode: CompactionMode = None;
 
     /// History retained by auto-compaction: 8h, 30m, a number of hours or of revisions; 0 disables it
-    /// (default: 24h, and at least 1000000 revisions)
+    /// (default: 24h, and at least 1000000 revisions while there is space)
     #[arg(env = "KVORUM_AUTO_COMPACTION_RETENTION", value_name = "TIME|N", help_heading = RESOURCES)]
     auto_compaction_retention: CompactionRetention = None;
 
