@@ -29,6 +29,12 @@ fn objects(target: &Path, name: &str) -> Vec<PathBuf> {
     files
 }
 
+fn remove(files: Vec<PathBuf>) {
+    for file in files {
+        fs::remove_file(file).unwrap();
+    }
+}
+
 /// Writes `key`, and waits until the archive has it.
 async fn put_and_archive(cluster: &TestCluster, target: &Path, key: &str) {
     let revision = cluster.put(1, key, "v").await.ok().json()["revision"].clone();
@@ -90,7 +96,7 @@ async fn lost_segment_is_reported_everywhere_and_repaired() {
     put_and_archive(&cluster, dir.path(), "b").await;
     let lost = objects(dir.path(), "log").split_off(before.len());
     put_and_archive(&cluster, dir.path(), "c").await;
-    lost.iter().for_each(|file| fs::remove_file(file).unwrap());
+    remove(lost);
 
     let status = until_verdict(&cluster, Some("backup_damaged")).await;
     let end = &status["windows"][0]["to"];
@@ -113,7 +119,7 @@ async fn corrupt_base_backup_is_reported_and_replaced() {
 
     // Without the records of earlier tests, one is due after the restart.
     cluster.node(1).terminate().await;
-    objects(dir.path(), "check").iter().for_each(|file| fs::remove_file(file).unwrap());
+    remove(objects(dir.path(), "check"));
     let base = objects(dir.path(), "base").remove(0);
     let mut bytes = fs::read(&base).unwrap();
     let middle = bytes.len() / 2;
