@@ -14,7 +14,7 @@ use futures_util::future::{Either, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use kvorum_client::{
     Advice, Alarm, BackupHealth, Client, ConfigCheck, Error, ErrorCode, Member, MemberRole, Members,
-    NodeStatus, SecurityWarning, Severity,
+    NodeStatus, SecurityWarning,
 };
 use serde::Serialize;
 
@@ -154,10 +154,15 @@ impl Overview {
 
     /// Returns the error for a failing backup, or else for a setting that differs between nodes.
     fn verdict_failure(&self) -> Option<Failure> {
-        let advice = self.advice.iter().find(|advice| {
-            let is_backup_error = advice.code.starts_with("backup_") && advice.severity != Severity::Warning;
-            is_backup_error || advice.code == "config_mismatch"
-        })?;
+        // An unknown verdict alone must not fail, because a rolling upgrade waits for this command.
+        if self.backup_health == BackupHealth::Unknown && self.config_check != ConfigCheck::default() {
+            let message = "the node gives no verdict, but has findings on backups or settings";
+            return Some(Failure::failed("backup_unknown", message).hint("`-o json` shows them"));
+        }
+
+        let is_failing = self.backup_health == BackupHealth::Failing;
+        let is_cause = |code: &str| code == "config_mismatch" || (is_failing && code.starts_with("backup_"));
+        let advice = self.advice.iter().find(|advice| is_cause(&advice.code))?;
         Some(Failure::failed(advice.code.as_str(), advice.message.as_str()))
     }
 

@@ -478,6 +478,7 @@ async fn advice_on_backups_and_settings_is_printed_and_decides_the_exit_code() {
         ("backup_empty", "warning", Exit::Done),
     ] {
         let mut body = complete_status(members(Some(1)));
+        body["backup_health"] = json!(if severity == "error" { "failing" } else { "pending" });
         let steps = ["# it matters\nkvorum fix {cluster}"];
         body["advice"] = json!([{ "code": code, "severity": severity, "node_id": null, "message": "odd", "steps": steps }]);
         let (exit, captured) = run(Step::reply(200, body.to_string()), Step::Close, &["status"]).await;
@@ -511,8 +512,12 @@ async fn json_has_the_findings_on_backups_and_settings() {
 #[tokio::test]
 async fn node_without_a_verdict_is_shown_as_unknown() {
     let mut body = complete_status(members(Some(1)));
-    body.as_object_mut().unwrap().remove("backup_health");
+    body["backup_health"] = json!("added_later");
     let (exit, captured) = run(Step::reply(200, body.to_string()), Step::Close, &["status"]).await;
     assert_eq!(exit, Exit::Done, "a rolling upgrade waits for this command");
     assert!(captured.out().contains("backups, settings and security is unknown"), "{}", captured.out());
+
+    body["backup_stopped"] = json!("the bucket is gone");
+    let (exit, captured) = run(Step::reply(200, body.to_string()), Step::Close, &["status"]).await;
+    assert!(exit == Exit::Failed && captured.err().contains("backup_unknown"), "{}", captured.err());
 }
