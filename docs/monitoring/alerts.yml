@@ -309,7 +309,8 @@ groups:
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumconfigmismatch
 
       - alert: KvorumBackupNeedsAttention
-        expr: max by (job) (kvorum_backup_needs_attention) > 0
+        # A node that is cut off from the leader knows nothing about the archive, and has its own alert.
+        expr: max by (job) (kvorum_backup_needs_attention unless on (job, instance) kvorum_raft_has_leader == 0) > 0
         for: 2m
         labels:
           severity: warning

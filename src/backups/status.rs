@@ -73,8 +73,7 @@ impl Backups {
     /// Returns the latest restorable time known to this node, in Unix milliseconds.
     fn last_archived_ms(&self, listing: &Listing, state: &ArchiveState) -> Option<u64> {
         // What was shipped after the damage cannot be restored.
-        let is_intact = state.damage.is_none() && !listing.is_damaged;
-        let shipped = if is_intact { self.archiver.metrics().last_shipped_ms } else { 0 };
+        let shipped = if state.damage.is_none() { self.archiver.metrics().last_shipped_ms } else { 0 };
         let seen = listing.catalog.as_ref().and_then(|catalog| catalog.windows.last());
         let last = seen.map_or(0, |window| window.to.time_ms).max(shipped);
         (last > 0).then_some(last)

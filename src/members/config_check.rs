@@ -167,8 +167,7 @@ fn backup_error(member: Report<'_>, leader: Option<Report<'_>>) -> Option<String
     let is_newer = exceeds(writer.found_ms_ago, archiver.started_ms_ago, REPORT_SKEW_MS);
     let delay = if is_newer { 0 } else { VISIBILITY_DELAY_MS };
     let is_missing = exceeds(writer.found_ms_ago, archiver.missing_ms_ago, delay);
-    let is_stale =
-        exceeds(archiver.lag_ms, writer.lag_ms, writer.max_lag_ms().saturating_add(writer.interval_ms));
+    let is_stale = exceeds(archiver.lag_ms, writer.lag_ms, writer.max_lag_ms());
     // The leader began an archive although the member had one, which has stood still since.
     let is_replaced = exceeds(archiver.found_ms_ago, writer.created_ms_ago, REPORT_SKEW_MS)
         && exceeds(archiver.lag_ms, writer.created_ms_ago, 0);

@@ -530,6 +530,10 @@ tests:
         values: '0x31'
       - series: 'kvorum_backup_needs_attention{job="kvorum-orders", instance="n1"}'
         values: '0x31'
+      - series: 'kvorum_backup_needs_attention{job="kvorum-orders", instance="cut-off"}'
+        values: '1x31'
+      - series: 'kvorum_raft_has_leader{job="kvorum-orders", instance="cut-off"}'
+        values: '0x31'
     alert_rule_test:
       - { eval_time: 2m, alertname: KvorumBackupNeedsAttention }
       - eval_time: 20m

@@ -122,7 +122,8 @@ pub struct ArchiverStatus {
 impl ArchiverStatus {
     /// Returns the lag in milliseconds above which the archive counts as behind.
     pub fn max_lag_ms(&self) -> u64 {
-        MAX_LAG_MS.max(self.interval_ms.saturating_mul(2))
+        // A new leader starts from what it saw as a follower, which can be three intervals old.
+        MAX_LAG_MS.max(self.interval_ms.saturating_mul(4))
     }
 }
 

@@ -26,8 +26,8 @@ pub struct Inspection {
     pub oldest_base: Option<Position>,
     /// What is missing or unusable, if anything.
     pub damage: Option<String>,
-    /// A corrupt segment that has no finding yet.
-    pub corrupt_segment: Option<Position>,
+    /// An unusable object that has no finding yet.
+    pub new_finding: Option<Finding>,
     /// The latest base backup that was taken as a repair.
     pub last_repair: Option<Position>,
     /// The number of segments that were listed.
@@ -35,8 +35,26 @@ pub struct Inspection {
 }
 
 impl Finding {
+    /// Returns the finding for an `error` that says that a segment is missing or corrupt.
+    pub fn of_segment_error(error: &ArchiveError) -> Option<Self> {
+        let (ArchiveError::Missing { object, .. } | ArchiveError::Corrupt { object, .. }) = error else {
+            return None;
+        };
+        let (_, name) = object.split_once("/log/")?;
+        Some(Self::BadSegment(StoredObject::from_name(name, 0)?.begin))
+    }
+
+    /// Returns whether it concerns the base backup at `base`, or the log after that.
+    pub fn is_at_or_after(self, base: Position) -> bool {
+        match self {
+            Self::BadBase(begin) | Self::BadSegment(begin) => begin >= base,
+            // The damage lies before the repair.
+            Self::Repair(begin) => begin > base,
+        }
+    }
+
     /// Returns the position of its object.
-    pub fn position(self) -> Position {
+    pub(crate) fn position(self) -> Position {
         let (Self::BadBase(position) | Self::BadSegment(position) | Self::Repair(position)) = self;
         position
     }
@@ -71,16 +89,17 @@ impl Archive {
 
     async fn inspect_once(&self, known_end: Option<Position>) -> Result<Inspection, ArchiveError> {
         let bases = self.bases().await?;
-        let Some(base) = bases.last().map(|base| base.begin) else {
+        let Some(latest) = bases.last() else {
             let damage = known_end.map(|_| "all its base backups are missing".to_owned());
             return Ok(Inspection { damage, ..Inspection::default() });
         };
-        let findings = self.findings().await?;
+        let base = latest.begin;
+        let mut findings = self.findings().await?;
         let segments = self.segments(&base).await?;
 
-        let corrupt = self.corrupt_end(&segments).await?;
-        let corrupt_segment = corrupt.filter(|begin| !findings.contains(&Finding::BadSegment(*begin)));
-        let is_bad = |begin| corrupt == Some(begin) || findings.contains(&Finding::BadSegment(begin));
+        let new_finding = self.read_ends(latest, &segments).await?.filter(|found| !findings.contains(found));
+        findings.extend(new_finding);
+        let is_bad = |begin| findings.contains(&Finding::BadSegment(begin));
         let damage = if findings.contains(&Finding::BadBase(base)) {
             Some(format!("{} is unusable", self.base_name(&base)))
         } else {
@@ -91,21 +110,31 @@ impl Archive {
         Ok(Inspection {
             oldest_base: positions.clone().next(),
             damage,
-            corrupt_segment,
+            new_finding,
             last_repair: positions.rfind(|begin| findings.contains(&Finding::Repair(*begin))),
             segments: segments.len(),
         })
     }
 
-    /// Returns the start of the last of `segments` if its preamble, which gives the end of the archive, is corrupt.
-    async fn corrupt_end(&self, segments: &[StoredObject]) -> Result<Option<Position>, ArchiveError> {
+    /// Reads what the catalog does: the start of `base` if it is encrypted, and the preamble of the last of `segments`.
+    async fn read_ends(
+        &self,
+        base: &StoredObject,
+        segments: &[StoredObject],
+    ) -> Result<Option<Finding>, ArchiveError> {
         let Some(last) = segments.last() else { return Ok(None) };
-        match self.preamble(last).await {
-            Err(ArchiveError::Corrupt { .. }) => Ok(Some(last.begin)),
-            Err(error @ ArchiveError::Store { .. }) => Err(error),
-            // Another key is no fault of the segment, and is reported as a mismatch.
-            Ok(_) | Err(_) => Ok(None),
-        }
+        Ok(match (self.authenticate_base(base).await, self.preamble(last).await) {
+            (Err(error @ ArchiveError::Store { .. }), _) | (_, Err(error @ ArchiveError::Store { .. })) => {
+                return Err(error);
+            }
+            // An object that does not match the key is at fault only if the other one does.
+            (Err(ArchiveError::Corrupt { .. }), _)
+            | (Err(ArchiveError::Unencrypted { .. } | ArchiveError::WrongKey { .. }), Ok(_)) => {
+                Some(Finding::BadBase(base.begin))
+            }
+            (_, Err(ArchiveError::Corrupt { .. })) => Some(Finding::BadSegment(last.begin)),
+            _ => None,
+        })
     }
 
     /// Describes the first place at which a replay of the `segments` after `base` would end early.

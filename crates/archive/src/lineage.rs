@@ -7,6 +7,7 @@
 //! *timeline*, and an operator must confirm which one is current.
 
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
@@ -99,11 +100,12 @@ impl Archive {
     }
 
     /// Permits the cluster to start this archive anew, although it has archived to a directory at this path before.
+    /// The permit lasts until the end of the next hour, so that a forgotten one does not apply to a later mistake.
     ///
     /// # Errors
     /// [`ArchiveError::Store`] if the target cannot be written.
     pub async fn permit_new(&self) -> Result<(), ArchiveError> {
-        self.objects.replace(&self.permit_name(), Bytes::from_static(b"confirmed")).await
+        self.objects.replace(&self.permit_name(0), Bytes::from_static(b"confirmed")).await
     }
 
     /// Removes the permit of [`Self::permit_new`], and returns whether there was one.
@@ -111,12 +113,13 @@ impl Archive {
     /// # Errors
     /// [`ArchiveError::Store`] if the target cannot be written.
     pub async fn take_permit(&self) -> Result<bool, ArchiveError> {
-        Ok(self.objects.remove(&[(self.permit_name(), 0)]).await?.objects > 0)
+        Ok(self.objects.remove(&[0, 1].map(|hours_ago| (self.permit_name(hours_ago), 0))).await?.objects > 0)
     }
 
     /// The permit lies outside the archive's directory, which the node must create, and so own.
-    fn permit_name(&self) -> String {
-        format!("new-{}", cluster_id_of(self.cluster_id()))
+    fn permit_name(&self, hours_ago: u64) -> String {
+        let hour = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / 3_600;
+        format!("new-{}-{}", cluster_id_of(self.cluster_id()), hour.saturating_sub(hours_ago))
     }
 
     async fn is_authentic_marker(&self, predecessor: &str) -> Result<bool, ArchiveError> {

@@ -8,7 +8,7 @@ const CHECKSUM_PREFIX_DIGITS: usize = 16;
 
 /// A point between two log entries, and the state at that point. Within a cluster, positions are ordered like
 /// the log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Position {
     /// The index of the next log entry.
     pub index: u64,

@@ -95,8 +95,8 @@ impl Archiver {
         let Some(upload) = self.base_upload.take() else { return };
         let BaseUpload { at, timeline, log_bytes, started, task } = upload;
         let is_current_timeline = timeline == archive.cluster_id();
-        let on_join_error = |error: tokio::task::JoinError| {
-            let reason = error.to_string();
+        let on_join_error = |_| {
+            let reason = "it panicked; see the node's log".to_owned();
             Err(StorageError::Database { action: "uploading a base backup to the archive", reason }.into())
         };
 

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use kvorum_archive::{Archive, ArchiveError, Finding, Inspection, Position, TestRestoreRecord};
+use kvorum_archive::{Archive, ArchiveError, Inspection, Position, TestRestoreRecord};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -201,9 +201,9 @@ impl Progress {
             metrics.inspection = Some((began, inspection.clone()));
         });
 
-        // The next inspection reads another segment.
-        if let Some(begin) = inspection.corrupt_segment {
-            archive.record_finding(Finding::BadSegment(begin)).await?;
+        // The catalog and later inspections may not read that object.
+        if let Some(finding) = inspection.new_finding {
+            archive.record_finding(finding).await?;
         }
         Ok(inspection)
     }

@@ -8,7 +8,7 @@
 
 use std::time::Instant;
 
-use kvorum_archive::{Archive, ArchiveError, StoredObject};
+use kvorum_archive::{Archive, ArchiveError, Finding, Position, StoredObject};
 use kvorum_core::codec::Reader;
 use kvorum_core::error::StorageError;
 
@@ -91,7 +91,9 @@ impl Archiver {
             end => end?,
         };
         let (Some(end), Some(base)) = (end, timeline.bases().await?.pop()) else {
-            return Ok(TimelineEnd::Empty);
+            // A log without a base backup is damage. An unmounted share leaves neither.
+            let has_log = !has_others && !timeline.segments(&Position::default()).await?.is_empty();
+            return Ok(if has_log { TimelineEnd::Unusable } else { TimelineEnd::Empty });
         };
 
         // The timeline is this cluster's if its last entries match the local log.
@@ -106,7 +108,12 @@ impl Archiver {
         match is_own {
             Ok(true) => {}
             Ok(false) => return Ok(TimelineEnd::Foreign),
-            Err(ArchiverError::Target(error)) if is_unusable(&error) => return Ok(report_unusable(&error)),
+            Err(ArchiverError::Target(error)) if is_unusable(&error) => {
+                if let Some(finding) = Finding::of_segment_error(&error) {
+                    timeline.record_finding(finding).await?;
+                }
+                return Ok(report_unusable(&error));
+            }
             Err(error) => return Err(error),
         }
 

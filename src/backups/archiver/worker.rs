@@ -24,6 +24,8 @@ use crate::store::lineage::former_archive;
 const MAX_IO_THREADS: usize = 8;
 /// Maximum backoff after a failure.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// Maximum interval while the archive is damaged, or its share is not mounted.
+const URGENT_INTERVAL: Duration = Duration::from_secs(5);
 /// Initial and maximum backoff after a failed probe of the target.
 const PROBE_BACKOFF: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3_600));
 
@@ -103,13 +105,12 @@ impl Archiver {
             let is_unmounted = matches!(result, Some(Err(ArchiverError::Moved { .. })));
             let has_failed = result.is_some_and(|result| self.record_result(&result));
 
-            // Only a leader backs off, so that a new leader does not start late. Looking for a share burdens nobody.
-            delay = if has_failed && is_leader && !is_unmounted {
-                delay * 2
-            } else {
-                self.state.options.interval
-            };
+            // Only a leader backs off, so that a new leader does not start late.
+            delay = if has_failed && is_leader { delay * 2 } else { self.state.options.interval };
             delay = delay.min(MAX_BACKOFF.max(self.state.options.interval));
+            if is_unmounted || (self.audit.damaged_since.is_some() && !has_failed) {
+                delay = delay.min(URGENT_INTERVAL);
+            }
 
             // Waiting for the next iteration does not count as a stall.
             self.state.progress.update(|metrics| metrics.health.busy_since = None);

@@ -90,6 +90,8 @@ impl From<ReplayError> for Failed {
                 Object::Base(begin) => intact_until.is_none().then_some(Finding::BadBase(begin)),
                 Object::Segment(begin) => (intact_until == Some(begin)).then_some(Finding::BadSegment(begin)),
             }
+        } else if let ReplayError::Archive(error) = &error {
+            Finding::of_segment_error(error)
         } else {
             None
         };
@@ -179,8 +181,8 @@ impl RestoreJob {
         let mut bases = archive.authenticated_bases().await?;
 
         // Damage that was found earlier has been reported, and shows as a gap.
-        let last_finding = archive.findings().await?.into_iter().map(Finding::position).max();
-        bases.retain(|base| Some(base.begin) >= last_finding);
+        let findings = archive.findings().await?;
+        bases.retain(|base| !findings.iter().any(|finding| finding.is_at_or_after(base.begin)));
         let from = bases.iter().rfind(|base| base.begin.time_ms <= since).or(bases.first());
         match from {
             Some(from) => archive.verify_chain(&from.begin).await,

@@ -58,7 +58,7 @@ fn damage_counts_until_the_leader_has_inspected_the_archive_again() {
 }
 
 #[test]
-fn lag_fails_beyond_five_minutes_or_two_intervals() {
+fn lag_fails_beyond_five_minutes_or_four_intervals() {
     let lagging = |lag_ms, interval_ms| {
         judge(|leader, _| (leader.lag_ms, leader.interval_ms) = (Some(lag_ms), interval_ms))
     };

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use kvorum_archive::Finding;
+use kvorum_archive::{Finding, Key};
 
 use super::*;
 
@@ -92,4 +92,38 @@ fn repair_is_not_needed_for_a_segment_that_returns() {
     fs::rename(&aside, &file).unwrap();
     assert!(!manual.outlast_repair_delay());
     assert_eq!((manual.inspect(), manual.bases()), (None, 1));
+}
+
+#[test]
+fn new_leader_replaces_lost_bases_without_taking_them_for_an_unmounted_share() {
+    let (temp, node) = (tempfile::tempdir().unwrap(), single_node());
+    let manual = archiver_with_log(&node, temp.path());
+    fs::remove_dir_all(temp.path().join(manual.archive.cluster_id()).join("base")).unwrap();
+
+    let mut restarted = ManualArchiver::new(&node, temp.path(), &node);
+    restarted.step_until_bases(1);
+    assert_restores(&node, &restarted.archive);
+}
+
+#[test]
+fn inspection_finds_an_encrypted_base_that_does_not_decrypt() {
+    let damages: [fn(&mut Vec<u8>); 3] = [|bytes| bytes[200] ^= 1, |bytes| bytes.fill(7), Vec::clear];
+    for damage in damages {
+        let (temp, node) = (tempfile::tempdir().unwrap(), single_node());
+        let (target, key_file) = (temp.path().join("archive"), temp.path().join("key"));
+        fs::write(&key_file, "5e".repeat(32)).unwrap();
+        let mut manual = ManualArchiver::new(&node, &target, &node);
+        let encrypted = Target::open(target.to_str().unwrap(), Some(Key::read(&key_file).unwrap())).unwrap();
+        manual.archive = encrypted.archive(manual.archive.cluster_id());
+        manual.step_until_bases(1);
+        manual.ship_writes(1);
+
+        let mut bases = fs::read_dir(target.join(manual.archive.cluster_id()).join("base")).unwrap();
+        let base = bases.next().unwrap().unwrap().path();
+        let mut bytes = fs::read(&base).unwrap();
+        damage(&mut bytes);
+        fs::write(&base, bytes).unwrap();
+        assert!(manual.inspect().is_some_and(|damage| damage.contains("/base/")));
+        assert_eq!(node.run(manual.archive.catalog()).unwrap().windows, []);
+    }
 }

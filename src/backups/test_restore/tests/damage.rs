@@ -150,3 +150,16 @@ fn finding_is_withdrawn_once_a_test_restore_has_read_its_object() {
     assert_eq!(copy.judge().0, BackupHealth::Healthy);
     assert_eq!(node.run(copy.archive.findings()).unwrap(), []);
 }
+
+#[test]
+fn gap_before_the_latest_base_fails_only_one_test_restore() {
+    let (temp, node) = (tempfile::tempdir().unwrap(), Node::start_single_voter(NOWHERE, |_| {}));
+    let mut copy = Copy::of(&node, &archive_two_days(&node, temp.path()));
+    fs::remove_file(&objects(&copy.dir)[3]).unwrap();
+    assert_eq!(copy.judge().0, BackupHealth::Failing);
+
+    // Without a record of the failure, the next test is due.
+    fs::remove_dir_all(copy.dir.join("check")).unwrap();
+    copy.tester.progress = Arc::default();
+    assert_eq!(copy.judge().0, BackupHealth::Healthy);
+}
