@@ -27,11 +27,6 @@ pub(crate) const OWNER_REMEDY: &str = "check its mode, and run Kvorum as its own
 #[error("{0}")]
 pub(crate) struct NoCredentials(#[source] pub(crate) object_store::Error);
 
-/// The body of a response with status 501. As a response, `object_store` would retry it like any other 5xx.
-#[derive(Debug, thiserror::Error)]
-#[error("the server does not implement the request")]
-pub(crate) struct NotImplemented(pub(crate) String);
-
 /// The response with which a server has rejected a request.
 struct ErrorResponse<'a> {
     status: StatusCode,
@@ -40,9 +35,6 @@ struct ErrorResponse<'a> {
 
 impl<'a> ErrorResponse<'a> {
     fn find(error: &'a object_store::Error) -> Option<Self> {
-        if let Some(NotImplemented(body)) = find_cause::<NotImplemented>(error) {
-            return Some(Self { status: StatusCode::NOT_IMPLEMENTED, body });
-        }
         let failed = find_cause::<RetryError>(error)?;
         Some(Self { status: failed.status()?, body: failed.body().unwrap_or_default() })
     }
@@ -90,6 +82,9 @@ impl<'a> ErrorResponse<'a> {
             (408 | 429 | 500..=599, _) => {
                 "the server was overloaded or failing for over a minute; check its health, and try again later"
             }
+            (_, code) if !code.is_empty() => "look up that error code in the server's documentation",
+            // The response to a HEAD request has no body to give a code.
+            (400, _) if self.body.is_empty() => "check AWS_REGION, and that the credentials have not expired",
             _ => "check that AWS_ENDPOINT_URL is the address of an S3 server, without the bucket's name",
         }
     }

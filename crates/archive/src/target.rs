@@ -64,7 +64,17 @@ impl Target {
     /// Replaces the user information and the query of a URL with `***`. Other tools take credentials there,
     /// so operators may write them, and they must not reach logs or clients.
     pub fn redact(location: &str) -> String {
-        let Some((scheme, rest)) = location.split_once("://") else { return location.to_owned() };
+        let Some((scheme, rest)) = location.split_once("://") else {
+            // In a mistyped URL, there is no telling where the credentials begin.
+            return match (path_mistake(location.trim()), location.split_once('?')) {
+                (None, _) => location.to_owned(),
+                (Some(_), _) if location.contains('@') && location.contains('?') => "***".to_owned(),
+                (Some(_), Some((path, _))) => format!("{path}?***"),
+                (Some(_), None) => {
+                    location.rsplit_once('@').map_or(location.to_owned(), |(_, rest)| format!("***@{rest}"))
+                }
+            };
+        };
         let (rest, query) = rest.split_once('?').map_or((rest, ""), |(rest, _)| (rest, "?***"));
         // A secret key may contain slashes, so the user information can extend beyond the first one.
         let has_user = rest.split('/').next().is_some_and(|host| host.contains([':', '@']));
@@ -222,7 +232,9 @@ impl<'a> Location<'a> {
             return Err("expected a directory, or a bucket as s3://BUCKET/PREFIX".to_owned());
         }
         if let Some(mistake) = path_mistake(text) {
-            return Err(format!("{mistake}; if it is meant as a relative path, start it with ./"));
+            return Err(format!(
+                "{mistake}; if it is meant literally, start it with ./, or write it as file:///PATH"
+            ));
         }
         Ok(Self::Directory(Path::new(text).to_owned()))
     }
@@ -236,14 +248,17 @@ fn path_mistake(path: &str) -> Option<&'static str> {
     }
     let (first, rest) = path.split_once('/').unwrap_or((path, ""));
 
-    if first.starts_with(['~', '%']) || first.contains('$') {
+    // A `$` at the end is usual in the name of a share.
+    let has_variable = path.split('/').any(|part| part.trim_end_matches('$').contains('$'));
+    if first.starts_with(['~', '%']) || has_variable {
         return Some("`~` and variables are not expanded, so give the absolute path");
     }
     if first.starts_with(|c: char| !c.is_alphanumeric() && !"._\\".contains(c)) {
         return Some("remove the quotes or other characters around it");
     }
     // Two slashes are left of a URL without its colon, and start the name of an SMB share.
-    if first.contains([':', '\\']) || rest.starts_with('/') {
+    let is_host = first.split('.').filter(|label| !label.is_empty()).count() > 2;
+    if first.contains([':', '\\']) || rest.starts_with('/') || is_host {
         return Some(
             "write a bucket as s3://BUCKET/PREFIX, or mount the share and give the path of its mount point",
         );
@@ -259,8 +274,14 @@ mod tests {
     fn mistyped_location_is_not_taken_for_a_directory() {
         let cases: [(&[&str], &str); 5] = [
             (&["s3:/b/kv", "s3:b", "S3://b", "s3//b", "gs://b", "s3://", "s3://$B/kv"], "s3://BUCKET/PREFIX"),
-            (&["nas:/export", "me@nas:x", "[::1]:/x", r"\\nas\x", "//nas/x", r"C:\x"], "start it with ./"),
-            (&["~", "~/backups", "~me/x", "$HOME/x", "${HOME}/x", "$(DIR)", "%h/x"], "not expanded"),
+            (
+                &["nas:/export", "me@nas:x", "[::1]:/x", r"\\nas\x", "//nas/x", r"C:\x", "nas.example.com/x"],
+                "start it with ./",
+            ),
+            (
+                &["~", "~/backups", "~me/x", "$HOME/x", "${HOME}/x", "$(DIR)", "%h/x", "/mnt/${X}/kv"],
+                "not expanded",
+            ),
             (&["'/mnt/b'", "\"/mnt/b\"", "\u{feff}/mnt/b", "=/mnt/b"], "remove the quotes"),
             (&[" /mnt/b", "/mnt/b\n", "s3://b/kv "], "white space"),
         ];
@@ -285,6 +306,9 @@ mod tests {
             ("s3://id:hunter2?x@b", "s3://***"),
             ("s3://b/p?secret-access-key=x//hunter2", "s3://b/p?***"),
             ("https://id:hunter2@host/b", "https://***@host/b"),
+            ("s3:/id:hunter2@b/p", "***@b/p"),
+            ("//id:hunter2?x@nas/p", "***"),
+            ("s3:/b?secret-access-key=hunter2", "s3:/b?***"),
         ] {
             assert_eq!(Target::redact(location), redacted);
             let error = Target::open(location, None).unwrap_err().to_string();

@@ -157,6 +157,13 @@ async fn request_is_retried_more_than_twice_even_if_it_is_the_first() {
 }
 
 #[tokio::test]
+async fn upload_that_the_server_has_timed_out_is_retried() {
+    let mut fault = Some(s3_error(400, "RequestTimeout", ""));
+    let server = faulty_server(move |request| fault.take_if(|_| request.method == "PUT")).await;
+    write_base(&target(server.addr())).await.unwrap();
+}
+
+#[tokio::test]
 async fn every_kind_of_request_is_retried() {
     for fault in [s3_error(500, "InternalError", ""), Step::Close] {
         let mut fails = false;

@@ -18,10 +18,10 @@ use object_store::{ClientConfigKey, ClientOptions};
 use reqwest::{Method, StatusCode};
 use rustls::ClientConfig;
 
-use crate::diagnosis::NotImplemented;
 use crate::timeouts::{BASE_TIMEOUT, attempt_timeout};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const UPLOAD_TIMEOUT: &str = "<Code>RequestTimeout</Code>";
 const RETRIED: HttpErrorKind = HttpErrorKind::Request;
 const NOT_RETRIED: HttpErrorKind = HttpErrorKind::Unknown;
 
@@ -105,14 +105,7 @@ impl HttpService for Transport {
 
         let sent = tokio::time::timeout(timeout, self.send(request)).await;
         let sent = sent.unwrap_or_else(|elapsed| Err(HttpError::new(HttpErrorKind::Timeout, elapsed)));
-        let response = sent.map_err(|error| self.classify(error))?;
-
-        if response.status() == StatusCode::NOT_IMPLEMENTED {
-            let body = response.into_body().bytes().await.unwrap_or_default();
-            let body = String::from_utf8_lossy(&body).into_owned();
-            return Err(HttpError::new(NOT_RETRIED, NotImplemented(body)));
-        }
-        Ok(response)
+        sent.map_err(|error| self.classify(error))
     }
 }
 
@@ -128,8 +121,14 @@ impl Transport {
         if is_download {
             return Ok(response);
         }
-        let (head, body) = response.into_parts();
-        Ok(HttpResponse::from_parts(head, body.bytes().await?.into()))
+        let (mut head, body) = response.into_parts();
+        let body = body.bytes().await?;
+
+        // AWS responds to a stalled upload with 400, which the library would not retry.
+        if head.status == StatusCode::BAD_REQUEST && String::from_utf8_lossy(&body).contains(UPLOAD_TIMEOUT) {
+            head.status = StatusCode::REQUEST_TIMEOUT;
+        }
+        Ok(HttpResponse::from_parts(head, body.into()))
     }
 
     /// Gives `error` the kind that makes the library retry the request, or give up.
