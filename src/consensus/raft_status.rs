@@ -31,11 +31,6 @@ impl RaftStatus {
         let node = self.membership.get_node(&leader)?;
         Some((leader, node.addr.clone()))
     }
-
-    /// Returns whether `node` is the whole cluster, so that no other node could serve its clients.
-    pub(super) fn is_only_member(&self, node: NodeId) -> bool {
-        self.membership.nodes().map(|(id, _)| *id).eq([node])
-    }
 }
 
 /// Mirrors Openraft's metrics into one small value that is cheap for requests to read, and counts leader

@@ -299,7 +299,7 @@ impl ReadinessProbe {
         // One entry may take any time, on all members at once, as long as it makes progress.
         let should_apply = applied < logged && !self.state_machine.apply_halted();
         let progress = should_apply.then(|| self.state_machine.apply_progress());
-        if self.has_stalled(apply_stall, progress) && !self.status.borrow().is_only_member(self.node) {
+        if self.has_stalled(apply_stall, progress) {
             return ReadinessState::ApplyStalled(applied);
         }
         state

@@ -12,8 +12,10 @@ use tokio::time::Instant;
 use super::{Connectivity, Readiness, STALL_TIMEOUT};
 
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A check that is later than this follows a pause of the process, and counts only this long.
-const TOLERANCE: Duration = Duration::from_millis(100);
+/// A check that comes this long after the last one follows a pause of the process. Load alone delays it less.
+const MIN_PAUSE: Duration = Duration::from_secs(3);
+/// What a pause counts for, so that endless pauses cannot hide a hang.
+const PAUSE_WEIGHT: Duration = Duration::from_millis(100);
 /// How long the probe may be without a result.
 const HANG_TIMEOUT: Duration = if cfg!(test) { Duration::from_secs(10) } else { STALL_TIMEOUT };
 
@@ -40,9 +42,8 @@ impl Watchdog {
             return ControlFlow::Continue(());
         }
 
-        self.silence += if elapsed > CHECK_INTERVAL + TOLERANCE { TOLERANCE } else { elapsed };
-        if self.silence >= HANG_TIMEOUT && !self.readiness.status.borrow().is_only_member(self.readiness.node)
-        {
+        self.silence += if elapsed >= MIN_PAUSE { PAUSE_WEIGHT } else { elapsed.min(CHECK_INTERVAL) };
+        if self.silence >= HANG_TIMEOUT {
             self.end_streams();
         }
         ControlFlow::Continue(())
@@ -135,8 +136,8 @@ mod tests {
     }
 
     #[test]
-    fn hang_of_the_only_member_ends_no_stream() {
+    fn hang_of_the_only_member_is_found_by_checks_that_run_late() {
         let (mut watchdog, _probe) = start(1);
-        assert_eq!(run(&mut watchdog, 2 * CHECKS, CHECK_INTERVAL), Connectivity::Connected);
+        assert_eq!(run(&mut watchdog, CHECKS, 2 * CHECK_INTERVAL), Connectivity::Leaderless);
     }
 }

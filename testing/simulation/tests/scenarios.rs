@@ -285,10 +285,10 @@ fn follower_that_hangs_briefly_keeps_its_watches() {
 }
 
 #[test]
-fn only_member_keeps_its_watches_while_it_hangs() {
+fn only_member_that_hangs_cancels_its_watches_too() {
     for fault in ["hang_raft", "hang_apply"] {
         let scenario = json!({"fault": {fault: [1, 45_000]}, "voters": 1, "seconds": 60});
-        assert_observed(&scenario, &json!({"canceled_watches": 0}));
+        assert_observed(&scenario, &json!({"canceled_watches": 1}));
     }
 }
 
