@@ -634,7 +634,7 @@ const HTTP_ONLY_ADVICE: [(&str, &str, &str); 13] = [
     ("src/members/changes/switchover.rs", "`kvorum status`", "only the HTTP API has switchovers"),
     ("src/members/peers/quorum.rs", "cannot vote yet", "the etcd API returns etcd's text instead"),
     ("src/node/replica.rs", "has served anyone", "with etcd's flags, a node is not closed"),
-    ("src/service/caller/backups.rs", "the leader archives", "only the HTTP API has the backup status"),
+    ("src/service/status.rs", "the leader archives", "only the HTTP API has the backup status"),
     ("src/service/caller/quotas.rs", "no quota is set", "only the HTTP API manages quotas"),
     ("src/service/caller/strangers.rs", "on another host", "with etcd's flags, a node is not closed"),
     ("src/service/stamps.rs", "X-Kvorum-Stamp", "only the HTTP API has stamps"),

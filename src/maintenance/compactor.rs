@@ -7,30 +7,27 @@
 //! A node that starts derives its first samples from its revision times. Otherwise a cluster that is restarted
 //! more often than the retention period would never compact.
 //!
-//! The default retention promises only its period. Its minimum number of revisions is given up when the store has nearly
-//! filled a voter's disk or quota. Any voter may propose that compaction, because a member that has joined recently
-//! knows no revision's age, and may be the leader or the one that is short of space.
+//! The default retention gives up its minimum number of revisions if space runs short ([`shortage`]).
 //!
 //! Watchers do not hold back compaction. With the default retention, one that still needs the compacted
 //! history has a client that has read nothing for a day, or started that far back. With a shorter retention
 //! it is canceled with `compacted`, as in etcd. Clients can still compact on their own.
 
+mod shortage;
+
 use std::collections::VecDeque;
 use std::sync::Weak;
 use std::time::Duration;
 
-use kvorum_api::LowDisk;
-use kvorum_config::{HistoryRetention, UNSET};
-use kvorum_core::NodeId;
+use kvorum_config::HistoryRetention;
 use kvorum_core::auth::Principal;
 use kvorum_core::command::{AlarmKind, Command, OutcomeResult, Proposal, Rejection, Write};
-use kvorum_core::memory_budget::FlowKey;
 use kvorum_mvcc::OLDEST_REVISION;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use self::shortage::Shortage;
 use super::Maintenance;
-use crate::admission::stages::StageTimer;
 use crate::backups::revision_times::Mark;
 use crate::consensus::raft_status::RaftStatus;
 use crate::openraft_network::forward::ForwardError;
@@ -45,14 +42,6 @@ const INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_millis(100), Durat
 /// Fraction of the retention period (1/N) that the gap between two revision times counts for at most. They
 /// are by the wall clock, so a longer gap may be a clock jump.
 const GAP_DIVISOR: u32 = 100;
-/// Interval between checks for a shortage of space.
-const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum interval between a node's compactions for space. Each makes all members defragment.
-const SPACE_COMPACTION_INTERVAL: Duration = Duration::from_secs(60);
-/// Delay after one has failed.
-const SPACE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Fraction of the quota (1/N) that must be free. It exceeds what disarms the alarm, and leaves time to defragment.
-const QUOTA_HEADROOM_DIVISOR: u64 = 4;
 
 /// Runs the compactor until Raft stops, as signaled by `raft_status`, or the node is dropped. `marks` are the
 /// revision times from before the node started, oldest first.
@@ -62,10 +51,9 @@ pub(super) async fn run(
     marks: Vec<Mark>,
     mut raft_status: watch::Receiver<RaftStatus>,
 ) {
+    let mut shortage = (retention == HistoryRetention::DEFAULT).then(|| Shortage::new(marks.clone()));
     let mut sampler = RevisionSampler::resume(retention, marks, Instant::now());
-    let is_default = retention == HistoryRetention::DEFAULT;
     let mut next_regular = Instant::now();
-    let mut next_for_space = Instant::now();
     loop {
         let Some(maintenance) = maintenance.upgrade() else { return };
 
@@ -81,23 +69,18 @@ pub(super) async fn run(
             next_regular = Instant::now() + sample_interval(retention);
         }
 
-        if is_default && Instant::now() >= next_for_space {
-            let pause = maintenance.compact_if_short_of_space(&sampler).await;
-            next_for_space = Instant::now() + pause;
+        if let Some(shortage) = &mut shortage {
+            shortage.check(&maintenance, &sampler).await;
         }
 
         drop(maintenance);
-        let next = if is_default { housekeeping::next_run(SPACE_CHECK_INTERVAL) } else { next_regular };
+        let next =
+            if shortage.is_some() { housekeeping::next_run(shortage::CHECK_INTERVAL) } else { next_regular };
         let has_stopped = tokio::time::timeout_at(next, raft_status.wait_for(|_| false)).await.is_ok();
         if has_stopped {
             return;
         }
     }
-}
-
-/// Returns whether the store itself has nearly filled one of a member's `low_disks` that holds history.
-fn is_filled_by_store(low_disks: &[LowDisk]) -> bool {
-    low_disks.iter().any(|disk| !disk.is_log_disk && disk.is_mostly_own())
 }
 
 /// Returns the sampling interval.
@@ -131,12 +114,9 @@ impl RevisionSampler {
         let mut by = now;
         let mut later_ms = 0_u64;
         let max_gap = retention.time / GAP_DIVISOR;
-        // The default period is a promise, so leave out as much as a clock jump can add.
-        let mut margin = if retention == HistoryRetention::DEFAULT { max_gap } else { Duration::ZERO };
         for Mark { time_ms, revision } in marks.into_iter().rev() {
             let gap = Duration::from_millis(later_ms.saturating_sub(time_ms)).min(max_gap);
-            let Some(earlier) = by.checked_sub(gap.saturating_sub(margin)) else { break };
-            margin = margin.saturating_sub(gap);
+            let Some(earlier) = by.checked_sub(gap) else { break };
             by = earlier;
             later_ms = time_ms;
             samples.push_front(Sample { revision, by });
@@ -184,71 +164,11 @@ impl Maintenance {
         due.filter(|due| store.gap_end(*due).is_none())
     }
 
-    /// Compacts the history that is older than the retention period, if a voter needs the space. Returns how long to
-    /// wait before the next call.
-    async fn compact_if_short_of_space(&self, sampler: &RevisionSampler) -> Duration {
-        let Some(revision) = self.past_period(sampler) else { return Duration::ZERO };
-        let Some(member) = self.voter_short_of_space() else { return Duration::ZERO };
-        if self.consensus.is_learner() || !self.leader_has_default_retention() {
-            return Duration::ZERO;
-        }
-
-        if let Err(error) = self.compact_through_leader(revision).await {
-            tracing::debug!(revision, %error, "auto-compaction failed; will retry");
-            return SPACE_RETRY_INTERVAL;
-        }
-        tracing::info!(member, revision, "a voter is short of space; retaining only 24 hours of history");
-        SPACE_COMPACTION_INTERVAL
-    }
-
-    /// Returns the revision to compact to if only the retention period counts.
-    fn past_period(&self, sampler: &RevisionSampler) -> Option<i64> {
-        let store = self.node.state_machine.mvcc();
-        // A compaction in a gap extends to its end, which may be within the period.
-        sampler.due(0, store.compacted_revision()).filter(|due| store.gap_end(*due).is_none())
-    }
-
-    /// Returns a voter whose disk the store has nearly filled, or this node if its quota is nearly used up.
-    fn voter_short_of_space(&self) -> Option<NodeId> {
-        let quota = self.node.backend_quota.read();
-        let is_near_quota = quota.is_some_and(|(used, limit)| used > limit - limit / QUOTA_HEADROOM_DIVISOR);
-        if is_near_quota || is_filled_by_store(&self.node.space.low_disks()) {
-            return Some(self.node.id());
-        }
-
-        let membership = self.consensus.raft_status().membership;
-        let statuses = self.peers.statuses.borrow();
-        membership
-            .voter_ids()
-            .find(|id| matches!(statuses.get(id), Some(Ok(status)) if is_filled_by_store(&status.low_disks)))
-    }
-
-    /// Returns whether the leader, whose retention applies to the cluster, is this node or has reported the default.
-    fn leader_has_default_retention(&self) -> bool {
-        let Some(leader) = self.consensus.raft_status().leader else { return false };
-        if leader == self.node.id() {
-            return true;
-        }
-        let statuses = self.peers.statuses.borrow();
-        let Some(Ok(status)) = statuses.get(&leader) else { return false };
-        status.settings.get("auto_compaction_retention").is_some_and(|retention| retention == UNSET)
-    }
-
     /// Compacts to `revision` if a quorum confirms that this node is the leader.
     async fn compact_as_leader(&self, revision: i64) -> Result<(), ForwardError> {
         let proposal = self.compaction_proposal(revision)?;
         self.consensus.read_index.get_as_leader().await?;
         let outcome = self.consensus.propose(proposal, self.node.deadline()).await?;
-        self.record_compaction(revision, &outcome.result)
-    }
-
-    /// Compacts to `revision`, whichever node is the leader.
-    async fn compact_through_leader(&self, revision: i64) -> Result<(), ForwardError> {
-        let proposal = self.compaction_proposal(revision)?;
-        let timer = StageTimer::start();
-        let committed =
-            self.consensus.commit(FlowKey::default(), &proposal, self.node.deadline(), &timer).await;
-        let outcome = committed.map_err(|error| ForwardError::Unavailable(error.to_string()))?;
         self.record_compaction(revision, &outcome.result)
     }
 
@@ -342,31 +262,6 @@ mod tests {
             assert!(sampler.samples.len() <= MAX_SAMPLES as usize);
         }
         assert_eq!(sampler.due(0, day), None);
-    }
-
-    #[test]
-    fn default_period_is_not_shortened_by_a_clock_jump_before_a_restart() {
-        let start = Instant::now();
-        // Revision N is reached after N minutes, and the clock jumps at revision 1,500.
-        for jump in [0, 10, 25 * 60, 365 * 24 * 60] {
-            let mark = |revision: i64| {
-                let minutes = revision + if revision >= 1_500 { jump } else { 0 };
-                Mark { time_ms: minutes.cast_unsigned() * 60_000, revision }
-            };
-            let marks = (1..=2_000).map(mark).collect();
-            let mut sampler = RevisionSampler::resume(HistoryRetention::DEFAULT, marks, start);
-            assert_eq!(sampler.record(2_000, 0, start), None);
-            let retained_minutes = 2_000 - sampler.due(0, 0).unwrap();
-            assert!((24 * 60..=24 * 60 + 15).contains(&retained_minutes), "{retained_minutes} after {jump}");
-        }
-    }
-
-    #[test]
-    fn shortage_counts_only_on_a_state_disk_that_the_store_has_filled() {
-        for (is_log_disk, own_bytes, expected) in [(false, 70, true), (false, 30, false), (true, 70, false)] {
-            let disk = LowDisk { is_log_disk, free_bytes: 20, reserve_bytes: 12, used_bytes: 80, own_bytes };
-            assert_eq!(is_filled_by_store(&[disk]), expected, "{disk:?}");
-        }
     }
 
     #[test]

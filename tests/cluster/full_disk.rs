@@ -192,16 +192,13 @@ async fn smallest_disk_raises_the_alarm_before_the_store_fills_it() {
 /// Overwrites one key with `count` values of 1 MB, and restarts a follower with revision times by which these are older
 /// than 24 hours. Returns that follower and the revision that was current 24 hours ago.
 async fn write_old_history(cluster: &mut TestCluster, count: u64, quota: u64) -> (NodeId, i64) {
-    // A gap between two revision times counts for at most 1% of the day, and the first 1% is left out.
-    const GAPS: i64 = 101;
     let leader = cluster.leader().await;
     for number in 0..count {
         overwrite(cluster, leader, number).await.ok();
     }
-    for _ in 0..GAPS {
-        cluster.put(leader, "small", "x").await.ok();
-    }
-    let old = cluster.converge().await.revision - GAPS;
+    let old = cluster.converge().await.revision;
+    cluster.put(leader, "small", "x").await.ok();
+    cluster.converge().await;
 
     let follower = cluster.other_than(leader);
     let path = cluster.node(follower).data_dir().join("revision-times");
@@ -209,8 +206,9 @@ async fn write_old_history(cluster: &mut TestCluster, count: u64, quota: u64) ->
     cluster.node(follower).terminate().await;
     let mut file = std::fs::read(&path).unwrap();
     file.truncate(16);
-    for gap in 0..=GAPS {
-        let sample = [gap * 15 * 60_000, old + gap, 0, 0].map(i64::to_le_bytes).concat();
+    let now_ms = i64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
+    for (hours_ago, revision) in [(25, old), (23, old + 1)] {
+        let sample = [now_ms - hours_ago * 3_600_000, revision, 0, 0].map(i64::to_le_bytes).concat();
         file.extend(&sample);
         file.extend(crc32c::crc32c(&sample).to_le_bytes());
     }
@@ -281,6 +279,24 @@ async fn old_history_is_compacted_under_an_alarm_unless_the_leader_has_an_explic
     }
     eventually("old history is compacted", async || check_compacted(&cluster, follower, old).await).await;
     wait_until_puts_succeed(&cluster, follower).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_history_is_compacted_when_the_store_fills_the_rest_of_a_shared_disk() {
+    if !can_mount() {
+        return;
+    }
+    let mut cluster = Builder::new().disk_size(256 * MIB).bootstrap(3).await;
+    for id in cluster.ids() {
+        cluster.disks[&id].leave_free(110 * MIB);
+    }
+    let (follower, old) = write_old_history(&mut cluster, 5, 0).await;
+    eventually("old history is compacted", async || {
+        let response = overwrite(&cluster, follower, 0).await;
+        assert!(matches!(response.status, 200..300 | 507), "{}", response.text());
+        check_compacted(&cluster, follower, old).await
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
