@@ -17,6 +17,8 @@ pub(crate) const ARCHIVE_URL: &str = "archive_url";
 const VISIBILITY_DELAY_MS: u64 = 90_000;
 /// Allowance for the time between the reports of two members.
 const REPORT_SKEW_MS: u64 = 5_000;
+/// The usual time between them. A new archive ends where it began, so without this the order of the reports would decide.
+const SAME_POLL_SKEW_MS: u64 = 1_000;
 
 /// The part of a member's [`Status`] that is compared.
 #[derive(Debug, Clone, Copy)]
@@ -170,7 +172,7 @@ fn backup_error(member: Report<'_>, leader: Option<Report<'_>>) -> Option<String
     let is_stale = exceeds(archiver.lag_ms, writer.lag_ms, writer.max_lag_ms());
     // The leader began an archive although the member had one, which has stood still since.
     let is_replaced = exceeds(archiver.found_ms_ago, writer.created_ms_ago, REPORT_SKEW_MS)
-        && exceeds(archiver.lag_ms, writer.created_ms_ago, 0);
+        && exceeds(archiver.lag_ms, writer.created_ms_ago, SAME_POLL_SKEW_MS);
     if !(is_missing || is_stale || is_replaced) {
         return None;
     }

@@ -1,8 +1,12 @@
 //! Inspection: whether the latest state can be restored, as far as listings and earlier findings show.
 //!
-//! A listing shows a lost segment, but only a read shows a corrupt object. Whoever reads one leaves a [`Finding`] in the
+//! A listing shows a lost segment, but only a read shows most corrupt objects. Whoever reads one leaves a [`Finding`] in the
 //! archive, so that every node, and the catalog, knows of it from then on. Restores ignore findings, and verify
 //! everything themselves.
+
+use std::collections::BTreeMap;
+use std::iter;
+use std::sync::Arc;
 
 use crate::archive::Archive;
 use crate::error::ArchiveError;
@@ -30,8 +34,8 @@ pub struct Inspection {
     pub new_finding: Option<Finding>,
     /// The latest base backup that was taken as a repair.
     pub last_repair: Option<Position>,
-    /// The number of segments that were listed.
-    pub segments: usize,
+    /// The latest base backup, and the segments after it.
+    pub objects: Arc<[StoredObject]>,
 }
 
 impl Finding {
@@ -77,17 +81,26 @@ impl Finding {
 
 impl Archive {
     /// Checks that the log after the latest base backup is complete, and that none of it is known to be unusable. Only
-    /// `known_end`, a position that the archive has had, reveals the loss of its last segments.
+    /// `known_end`, a position that the archive has had, reveals the loss of its last segments, and only the `known_objects`
+    /// of an earlier inspection reveal that one has been truncated.
     ///
     /// # Errors
     /// [`ArchiveError::Store`] if the target cannot be read.
-    pub async fn inspect(&self, known_end: Option<Position>) -> Result<Inspection, ArchiveError> {
-        let first = self.inspect_once(known_end).await?;
+    pub async fn inspect(
+        &self,
+        known_end: Option<Position>,
+        known_objects: &[StoredObject],
+    ) -> Result<Inspection, ArchiveError> {
+        let first = self.inspect_once(known_end, known_objects).await?;
         // Listings of a growing archive may lack an object but show its successor.
-        if first.damage.is_some() { self.inspect_once(known_end).await } else { Ok(first) }
+        if first.damage.is_some() { self.inspect_once(known_end, known_objects).await } else { Ok(first) }
     }
 
-    async fn inspect_once(&self, known_end: Option<Position>) -> Result<Inspection, ArchiveError> {
+    async fn inspect_once(
+        &self,
+        known_end: Option<Position>,
+        known_objects: &[StoredObject],
+    ) -> Result<Inspection, ArchiveError> {
         let bases = self.bases().await?;
         let Some(latest) = bases.last() else {
             let damage = known_end.map(|_| "all its base backups are missing".to_owned());
@@ -96,8 +109,11 @@ impl Archive {
         let base = latest.begin;
         let mut findings = self.findings().await?;
         let segments = self.segments(&base).await?;
+        let objects: Arc<[_]> = iter::once(*latest).chain(segments.iter().copied()).collect();
 
-        let new_finding = self.read_ends(latest, &segments).await?.filter(|found| !findings.contains(found));
+        let unreadable = self.read_ends(latest, &segments).await?;
+        let new_finding =
+            truncated(&objects, known_objects).chain(unreadable).find(|found| !findings.contains(found));
         findings.extend(new_finding);
         let is_bad = |begin| findings.contains(&Finding::BadSegment(begin));
         let damage = if findings.contains(&Finding::BadBase(base)) {
@@ -112,7 +128,7 @@ impl Archive {
             damage,
             new_finding,
             last_repair: positions.rfind(|begin| findings.contains(&Finding::Repair(*begin))),
-            segments: segments.len(),
+            objects,
         })
     }
 
@@ -200,6 +216,17 @@ impl Archive {
     fn finding_name(&self, finding: Finding) -> String {
         format!("{}/{}", self.subdir("finding"), finding.name())
     }
+}
+
+/// Returns a finding for each of `objects` that is empty, or smaller than among the `known` ones. Objects never change.
+fn truncated(objects: &[StoredObject], known: &[StoredObject]) -> impl Iterator<Item = Finding> {
+    let sizes: BTreeMap<_, _> = known.iter().map(|it| ((it.begin, it.link), it.bytes)).collect();
+    let is_truncated =
+        move |it: &&StoredObject| it.bytes < sizes.get(&(it.begin, it.link)).copied().unwrap_or(1);
+    let finding = |it: &StoredObject| {
+        if it.link.is_some() { Finding::BadSegment(it.begin) } else { Finding::BadBase(it.begin) }
+    };
+    objects.iter().filter(is_truncated).map(finding)
 }
 
 #[cfg(test)]

@@ -39,8 +39,8 @@ impl Archiver {
         let pause = (self.state.options.interval * INTERVALS_PER_INSPECTION).min(POLL_INTERVAL);
         self.audit.next = Some(now + pause);
 
-        let Inspection { damage, last_repair, segments, .. } = self.state.progress.inspect(archive).await?;
-        let pauses = u32::try_from(segments / SEGMENTS_PER_PAUSE).unwrap_or(u32::MAX).clamp(1, 10);
+        let Inspection { damage, last_repair, objects, .. } = self.state.progress.inspect(archive).await?;
+        let pauses = u32::try_from(objects.len() / SEGMENTS_PER_PAUSE).unwrap_or(u32::MAX).clamp(1, 10);
         let mut next = now + pause * pauses;
         let damaged_since = damage.map(|_| self.audit.damaged_since.unwrap_or(now));
         let repair_at = damaged_since.map(|since| since + REPAIR_DELAY);

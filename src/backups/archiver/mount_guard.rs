@@ -26,6 +26,11 @@ impl Archiver {
         self.mount_guard.known_dir_id = archive.dir_identity().await.ok().flatten();
     }
 
+    /// Returns whether the target is a bucket, or still the same directory.
+    pub(super) async fn is_known_dir(&mut self, archive: &Archive) -> bool {
+        archive.dir_identity().await.is_ok_and(|dir_id| dir_id == self.mount_guard.known_dir_id)
+    }
+
     /// Records that the directory `dir_id` holds the cluster's archive. A bucket has none.
     pub(super) fn record_archive_seen(&mut self, dir_id: Option<(u64, u64)>) {
         self.mount_guard.known_dir_id = dir_id;

@@ -179,9 +179,10 @@ impl Progress {
     /// [`ArchiveError::Store`] if the target cannot be used.
     pub(in crate::backups) async fn inspect(&self, archive: &Archive) -> Result<Inspection, ArchiveError> {
         let began = Instant::now();
-        let ArchiveMetrics { archived, timeline, .. } = self.metrics();
+        let ArchiveMetrics { archived, timeline, inspection, .. } = self.metrics();
         let known_end = archived.filter(|_| timeline.as_deref() == Some(archive.cluster_id()));
-        let inspection = archive.inspect(known_end).await?;
+        let known_objects = inspection.map_or_default(|(_, previous)| previous.objects);
+        let inspection = archive.inspect(known_end, &known_objects).await?;
         // The node that is to run the next test reports a record that cannot be read.
         let last_test_restore = archive.last_test_restore().await.ok().flatten();
 

@@ -150,6 +150,7 @@ impl Archiver {
 
         let no_chain = ArchiverError::Gap("it has no usable base backup");
         self.ship(&archive, None).await?.ok_or(no_chain)?;
+        self.record_archive_seen(self.dir_id());
         self.record_predecessor(&archive).await
     }
 
@@ -196,7 +197,8 @@ impl Archiver {
         // A failure is reported to all members, and only a node that has seen the archive can miss it later, so retry both
         // on every iteration.
         let is_settled = !self.is_failing && self.state.progress.metrics().archived.is_some();
-        if is_settled && self.last_poll.is_some_and(|at| at.elapsed() < POLL_INTERVAL) {
+        let is_recent = self.last_poll.is_some_and(|at| at.elapsed() < POLL_INTERVAL);
+        if is_settled && is_recent && self.is_known_dir(archive).await {
             return None;
         }
         self.last_poll = Some(Instant::now());

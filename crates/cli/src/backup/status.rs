@@ -87,7 +87,7 @@ async fn status_of_cluster(args: &StatusArgs, io: &mut Io<'_>) -> Result<(), Fai
     let to_failure = |advice: &Advice| {
         let steps = placeholders.steps(advice);
         let hint: Vec<_> = steps.lines().map(|line| line.trim_start_matches("# ")).collect();
-        Failure::failed(advice.code.as_str(), advice.message.as_str()).hint(hint.join("; "))
+        Failure::failed(advice.code.as_str(), advice.message.as_str()).hint(hint.join("\n  "))
     };
     finish(&reasons.into_iter().map(to_failure).collect::<Vec<_>>(), io)
 }
@@ -154,7 +154,8 @@ fn restorable(status: &ArchiveStatus) -> Vec<String> {
     let mut next = status.windows.iter().skip(1);
     let mut lines = Vec::new();
     for window in &status.windows {
-        let from = format_time(window.from.time_ms);
+        // Times are shown in whole seconds, and each must be restorable.
+        let from = format_time(window.from.time_ms.next_multiple_of(1_000).min(window.to.time_ms));
         if let Some(next) = next.next() {
             let to = format_time(window.to.time_ms);
             let next = format_time(next.from.time_ms);
@@ -232,7 +233,7 @@ async fn read_status(archive: &Archive, target: &str) -> ArchiveStatus {
             (status.bases, status.segments, status.bytes) = (catalog.bases, catalog.segments, catalog.bytes);
         }
     }
-    let inspection = archive.inspect(None).await.map_err(|error| error.to_string());
+    let inspection = archive.inspect(None, &[]).await.map_err(|error| error.to_string());
     let unreadable = status.last_error.clone().or_else(|| inspection.as_ref().err().cloned());
     match archive.last_test_restore().await {
         Ok(check) => status.last_test_restore = check.and_then(|check| check.completed()),

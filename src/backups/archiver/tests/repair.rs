@@ -40,10 +40,15 @@ fn archiver_with_log<'a>(node: &'a Node, target: &Path) -> ManualArchiver<'a> {
 
 #[test]
 fn repair_follows_each_kind_of_damage() {
-    let damages: [fn(&ManualArchiver<'_>); 4] = [
+    let damages: [fn(&ManualArchiver<'_>); 6] = [
         |manual| fs::remove_file(manual.segment_file(1)).unwrap(),
         |manual| fs::remove_file(manual.segment_file(0)).unwrap(),
         |manual| fs::write(manual.segment_file(0), "").unwrap(),
+        |manual| fs::write(manual.segment_file(1), "cut").unwrap(),
+        |manual| {
+            let base = manual.segment_file(0).parent().unwrap().with_file_name("base");
+            fs::write(fs::read_dir(base).unwrap().next().unwrap().unwrap().path(), "cut").unwrap();
+        },
         |manual| {
             let base = manual.node.run(manual.archive.bases()).unwrap()[0].begin;
             manual.node.run(manual.archive.record_finding(Finding::BadBase(base))).unwrap();

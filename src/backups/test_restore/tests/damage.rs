@@ -145,7 +145,7 @@ fn finding_is_withdrawn_once_a_test_restore_has_read_its_object() {
     let copy = Copy::of(&node, &archive_two_days(&node, temp.path()));
     let base = node.run(copy.archive.bases()).unwrap().pop().unwrap().begin;
     node.run(copy.archive.record_finding(Finding::BadBase(base))).unwrap();
-    assert!(node.run(copy.archive.inspect(None)).unwrap().damage.is_some());
+    assert!(node.run(copy.archive.inspect(None, &[])).unwrap().damage.is_some());
 
     assert_eq!(copy.judge().0, BackupHealth::Healthy);
     assert_eq!(node.run(copy.archive.findings()).unwrap(), []);

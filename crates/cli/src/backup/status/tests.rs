@@ -82,7 +82,7 @@ async fn verdict_of_the_node_decides_the_exit_code() {
         let (exit, captured) = run(&status, &["backup", "status"]).await;
         assert_eq!(exit, Exit::Failed, "{health}");
         assert!(captured.err().contains("error: it is odd\n"), "{}", captured.err());
-        assert!(captured.err().contains("hint: wait; kvorum save --endpoints"), "{}", captured.err());
+        assert!(captured.err().contains("hint: wait\n  kvorum save --endpoints"), "{}", captured.err());
         assert!(captured.out().starts_with("cluster "), "the status is printed first");
     }
 
