@@ -22,12 +22,14 @@ use std::time::Duration;
 use kvorum_config::HistoryRetention;
 use kvorum_core::auth::Principal;
 use kvorum_core::command::{AlarmKind, Command, OutcomeResult, Proposal, Rejection, Write};
+use kvorum_core::memory_budget::FlowKey;
 use kvorum_mvcc::OLDEST_REVISION;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::shortage::Shortage;
 use super::Maintenance;
+use crate::admission::stages::StageTimer;
 use crate::backups::revision_times::Mark;
 use crate::consensus::raft_status::RaftStatus;
 use crate::openraft_network::forward::ForwardError;
@@ -69,8 +71,19 @@ pub(super) async fn run(
             next_regular = Instant::now() + sample_interval(retention);
         }
 
-        if let Some(shortage) = &mut shortage {
-            shortage.check(&maintenance, &sampler).await;
+        if let Some(shortage) = &mut shortage
+            && let Some((member, revision)) = shortage.due(&maintenance, sampler.due(0, 0))
+        {
+            let compacted = maintenance.compact_through_leader(revision).await;
+            match &compacted {
+                Ok(()) => tracing::info!(
+                    member,
+                    revision,
+                    "a voter is short of space; retaining only 24 hours of history"
+                ),
+                Err(error) => tracing::debug!(revision, %error, "auto-compaction failed; will retry"),
+            }
+            shortage.pause(compacted.is_ok());
         }
 
         drop(maintenance);
@@ -169,6 +182,16 @@ impl Maintenance {
         let proposal = self.compaction_proposal(revision)?;
         self.consensus.read_index.get_as_leader().await?;
         let outcome = self.consensus.propose(proposal, self.node.deadline()).await?;
+        self.record_compaction(revision, &outcome.result)
+    }
+
+    /// Compacts to `revision`, whichever node is the leader.
+    async fn compact_through_leader(&self, revision: i64) -> Result<(), ForwardError> {
+        let proposal = self.compaction_proposal(revision)?;
+        let timer = StageTimer::start();
+        let committed =
+            self.consensus.commit(FlowKey::default(), &proposal, self.node.deadline(), &timer).await;
+        let outcome = committed.map_err(|error| ForwardError::Unavailable(error.to_string()))?;
         self.record_compaction(revision, &outcome.result)
     }
 

@@ -12,16 +12,12 @@ use std::time::Duration;
 use kvorum_api::LowDisk;
 use kvorum_config::{HistoryRetention, UNSET};
 use kvorum_core::NodeId;
-use kvorum_core::memory_budget::FlowKey;
 use kvorum_mvcc::OLDEST_REVISION;
 use tokio::time::Instant;
 
-use super::RevisionSampler;
-use crate::admission::stages::StageTimer;
 use crate::backups::revision_times::{Mark, unix_ms};
 use crate::deadline::millis;
 use crate::maintenance::Maintenance;
-use crate::openraft_network::forward::ForwardError;
 
 /// Interval between checks for a shortage of space.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -32,7 +28,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Fraction of the quota (1/N) that must be free. It exceeds what disarms the alarm, and leaves time to defragment.
 const QUOTA_HEADROOM_DIVISOR: u64 = 4;
 
-/// Watches for a shortage of space, and compacts for it.
+/// Watches for a shortage of space.
 pub(super) struct Shortage {
     /// The revision times from before the start, oldest first.
     marks: Vec<Mark>,
@@ -59,42 +55,33 @@ impl Shortage {
         Self { marks, started, started_ms, baseline: None, next_compaction: started }
     }
 
-    /// Compacts the history that is older than the retention period, if a voter needs the space.
-    pub(super) async fn check(&mut self, maintenance: &Maintenance, sampler: &RevisionSampler) {
+    /// Delays the next compaction after one that has succeeded, or failed.
+    pub(super) fn pause(&mut self, has_succeeded: bool) {
+        self.next_compaction =
+            Instant::now() + if has_succeeded { COMPACTION_INTERVAL } else { RETRY_INTERVAL };
+    }
+
+    /// Returns a voter that needs space, and the revision to compact to for it. `sampled` is the last revision that the
+    /// regular samples show to be past the retention period.
+    pub(super) fn due(&mut self, maintenance: &Maintenance, sampled: Option<i64>) -> Option<(NodeId, i64)> {
         let baseline = *self.baseline.get_or_insert_with(|| maintenance.sample_disk());
         if Instant::now() < self.next_compaction {
-            return;
+            return None;
         }
-        let Some(member) = maintenance.voter_short_of_space(baseline) else { return };
+        let member = maintenance.voter_short_of_space(baseline)?;
         if maintenance.consensus.is_learner() || !maintenance.leader_has_default_retention() {
-            return;
+            return None;
         }
 
         // A compaction in a gap extends to its end, which may be within the period.
         let store = maintenance.node.state_machine.mvcc();
         let compacted = store.compacted_revision().max(OLDEST_REVISION);
         let now_ms = self.started_ms + millis(self.started.elapsed());
-        let Some(revision) = sampler.due(0, compacted).max(past_period(&self.marks, now_ms)) else { return };
+        let revision = sampled.max(past_period(&self.marks, now_ms))?;
         if revision <= compacted || store.gap_end(revision).is_some() {
-            return;
+            return None;
         }
-        drop(store);
-
-        let pause = match maintenance.compact_through_leader(revision).await {
-            Ok(()) => {
-                tracing::info!(
-                    member,
-                    revision,
-                    "a voter is short of space; retaining only 24 hours of history"
-                );
-                COMPACTION_INTERVAL
-            }
-            Err(error) => {
-                tracing::debug!(revision, %error, "auto-compaction failed; will retry");
-                RETRY_INTERVAL
-            }
-        };
-        self.next_compaction = Instant::now() + pause;
+        Some((member, revision))
     }
 }
 
@@ -152,16 +139,6 @@ impl Maintenance {
         let statuses = self.peers.statuses.borrow();
         let Some(Ok(status)) = statuses.get(&leader) else { return false };
         status.settings.get("auto_compaction_retention").is_some_and(|retention| retention == UNSET)
-    }
-
-    /// Compacts to `revision`, whichever node is the leader.
-    async fn compact_through_leader(&self, revision: i64) -> Result<(), ForwardError> {
-        let proposal = self.compaction_proposal(revision)?;
-        let timer = StageTimer::start();
-        let committed =
-            self.consensus.commit(FlowKey::default(), &proposal, self.node.deadline(), &timer).await;
-        let outcome = committed.map_err(|error| ForwardError::Unavailable(error.to_string()))?;
-        self.record_compaction(revision, &outcome.result)
     }
 }
 
