@@ -10,7 +10,7 @@ use bytes::Bytes;
 use clap::builder::styling::{AnsiColor, Style};
 use comfy_table::{ContentArrangement, Table, presets};
 use kvorum_client::{Item, insert_bytes};
-pub(crate) use kvorum_units::{human_size, pluralize};
+pub(crate) use kvorum_units::{human_size, pluralize, shell_quote};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
@@ -306,17 +306,6 @@ impl Io<'_> {
         self.progress.on_line = true;
         let _ = write!(self.err, "\r\x1b[2K{text}").and_then(|()| self.err.flush());
     }
-}
-
-/// Quotes `word` as one argument for a POSIX shell or fish. Backslashes go outside the quotes, because fish
-/// treats them as escapes inside.
-pub fn shell_quote(word: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-./:,@+=".contains(c);
-    if !word.is_empty() && !word.starts_with('=') && word.chars().all(is_plain) {
-        return word.to_owned();
-    }
-    let inner = word.chars().map(|c| if matches!(c, '\'' | '\\') { format!(r"'\{c}'") } else { c.into() });
-    format!("'{}'", inner.collect::<String>())
 }
 
 /// Escapes bytes for single-line output. Control characters, backslashes and invalid UTF-8 become `\t`, `\n`,

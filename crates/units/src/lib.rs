@@ -7,12 +7,14 @@
 //! Errors are messages for the user, so the parsers can be passed to clap's `value_parser`.
 
 mod format;
+mod text;
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 pub use self::format::{format_elapsed, format_time, human_size, pluralize};
+pub use self::text::shell_quote;
 
 /// Parses a duration in which every number has a unit. Returns `None` if `text` is no such duration.
 pub fn duration_with_unit(text: &str) -> Option<Duration> {

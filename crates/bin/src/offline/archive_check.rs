@@ -3,9 +3,8 @@
 use kvorum::recovery::archive_check::{ArchiveComparison, LaterState, compare_archive};
 use kvorum::recovery::{Plan, RecoveryError};
 use kvorum::store::data_dir::ArchiveLocation;
-use kvorum_cli::shell_quote;
 use kvorum_config::{ArchiveConfig, ETCD_NODE_DIR, etcd_data_dir};
-use kvorum_units::format_time;
+use kvorum_units::{format_time, shell_quote};
 
 use super::progress::with_progress;
 use super::runtime::block_on;
