@@ -16,12 +16,14 @@ pub struct RecoveryError {
     pub message: String,
     /// What to do about it.
     pub hint: Option<String>,
+    /// Whether the line ends in the message are meant, and not part of a name.
+    pub is_multiline: bool,
 }
 
 impl RecoveryError {
     /// Creates an error without a hint.
     pub fn new(code: &'static str, message: impl fmt::Display) -> Self {
-        Self { code, message: message.to_string(), hint: None }
+        Self { code, message: message.to_string(), hint: None, is_multiline: false }
     }
 
     /// Adds a hint on what to do.

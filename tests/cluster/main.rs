@@ -82,6 +82,8 @@ mod partition;
 #[cfg(test)]
 mod peers;
 #[cfg(test)]
+mod printed_text;
+#[cfg(test)]
 mod raft_safety;
 #[cfg(test)]
 mod readiness;

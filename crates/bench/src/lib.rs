@@ -50,7 +50,7 @@ const UNAVAILABLE: u8 = 5;
 pub fn run(args: Args) -> u8 {
     let runtime = tokio::runtime::Runtime::new().map_err(|error| (FAILED, error.to_string()));
     runtime.and_then(|runtime| runtime.block_on(execute(args))).unwrap_or_else(|(code, message)| {
-        eprintln!("error: {message}");
+        eprintln!("error: {}", kvorum_units::escape_controls(&message));
         code
     })
 }

@@ -3,6 +3,7 @@
 use kvorum::node::Startup;
 use kvorum::takeover::{self, Findings};
 use kvorum_config::etcd_data_dir;
+use kvorum_units::escape_controls;
 
 use crate::etcd_flags::Launch;
 
@@ -35,12 +36,17 @@ pub(crate) fn check(launch: &Launch) -> Result<String, String> {
 
     lines.extend(refusals.iter().map(|refusal| format!("refusal: {refusal}")));
     if !refusals.is_empty() {
-        return Err(lines.join("\n"));
+        return Err(text(&lines));
     }
     lines.push("Nothing on this member prevents a takeover so far.".to_owned());
     lines.push(
-        "Not checked: the other members' files, the clients' certificates, hard links, and how etcd will stop.\n"
+        "Not checked: the other members' files, the clients' certificates, hard links, and how etcd will stop."
             .to_owned(),
     );
-    Ok(lines.join("\n"))
+    Ok(text(&lines) + "\n")
+}
+
+/// Joins `lines`, whose names may contain control characters.
+fn text(lines: &[String]) -> String {
+    lines.iter().map(|line| escape_controls(line)).collect::<Vec<_>>().join("\n")
 }

@@ -207,7 +207,7 @@ Continue as root:
   kvorum user add NAME; kvorum user grant NAME ROLE",
         quote_names(&administrators)
     );
-    io.done(&text, &json!({ "enabled": true, "administrators": administrators }))
+    io.done_lines(&text, &json!({ "enabled": true, "administrators": administrators }))
 }
 
 /// Fails if an unauthenticated client could impersonate a peer, and thereby any user. Unreachable members
@@ -249,7 +249,7 @@ fn quote_names(names: &[String]) -> String {
 fn confirm(others: &[String], io: &mut Io<'_>) -> Result<(), Failure> {
     let message =
         format!("besides root, these users have the root role and full access: {}", quote_names(others));
-    let exit = match io.terminal.confirm(&format!("{message}\nDo you trust them all? [y/N] "))? {
+    let exit = match io.terminal.confirm(&format!("{message}. Do you trust them all? [y/N] "))? {
         Some(true) => return Ok(()),
         Some(false) => Exit::Failed,
         None => Exit::Usage,

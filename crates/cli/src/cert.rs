@@ -244,7 +244,7 @@ fn next_steps(store: &CertDir, signed: &[Issued], io: &mut Io<'_>) -> Result<(),
     let with_role = |role| signed.iter().filter(move |signed| signed.owner.role == role);
 
     if with_role(Role::Member).next().is_some() {
-        io.line("\nAdd to `kvorum serve`, using the files' paths on each node:\n")?;
+        io.lines("\nAdd to `kvorum serve`, using the files' paths on each node:\n")?;
     }
     for Issued { owner, certificate, key, .. } in with_role(Role::Member) {
         io.line(&format!(
@@ -257,15 +257,15 @@ fn next_steps(store: &CertDir, signed: &[Issued], io: &mut Io<'_>) -> Result<(),
         ))?;
     }
     if with_role(Role::Member).next().is_some() {
-        io.line("\nWith --peer-addr, pass the same files to --peer-cert-file, --peer-key-file,")?;
+        io.lines("\nWith --peer-addr, pass the same files to --peer-cert-file, --peer-key-file,")?;
         io.line("--peer-trusted-ca-file and --peer-client-crl-file too.")?;
     }
 
     if let Some(client) = with_role(Role::Client).next() {
-        io.line(&format!("\nClients connect with:\n\n{}", exports(&ca, client)))?;
+        io.lines(&format!("\nClients connect with:\n\n{}", exports(&ca, client)))?;
         let certificate = client.certificate.display();
         let key = client.key.display();
-        io.line(&format!(
+        io.lines(&format!(
             "\nFor the console, a browser must trust {}. If nodes have --trusted-ca-file, it also\n\
              needs a client certificate, which it can import from this file:\n\n  \
              openssl pkcs12 -export -in {certificate} -inkey {key} -out {}",

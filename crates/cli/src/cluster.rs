@@ -497,7 +497,10 @@ pub(crate) async fn init(args: InitArgs, io: &mut Io<'_>) -> Result<(), Failure>
     let target = ReusableOptions::default().with_cluster(&args.client.connection, &client).text();
     let placeholders = Placeholders { target: &target, ..Placeholders::default() };
     for advice in kvorum_api::advise_on_security(&members) {
-        io.notice(&format!("warning: {}:\n  {}", advice.message, placeholders.steps(&advice)));
+        io.notice(&format!("warning: {}:", advice.message));
+        for step in placeholders.steps(&advice).lines() {
+            io.notice(&format!("  {step}"));
+        }
     }
     Ok(())
 }

@@ -134,7 +134,7 @@ fn print_disk(disk: &DiskUsage, io: &mut Io<'_>) -> Result<(), Failure> {
     ];
     let used = human_size(parts.iter().map(|(_, bytes, _)| bytes).sum());
     let free = human_size(disk.free_bytes);
-    io.line(&format!("\nnode {} uses {used} of its disk, and {free} are free:", disk.node_id))?;
+    io.lines(&format!("\nnode {} uses {used} of its disk, and {free} are free:", disk.node_id))?;
     let rows = parts.map(|(name, bytes, remedy)| vec![name.to_owned(), human_size(bytes), remedy.to_owned()]);
     io.rows(&["FILES", "SIZE", "FREED BY"], rows)?;
     io.line("Files are compressed, and recent writes are only in the Raft log.")

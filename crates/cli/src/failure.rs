@@ -8,6 +8,7 @@ use kvorum_client::{Error, ErrorCode, TlsFault, UnavailableCause};
 use serde_json::{Map, Value, json};
 
 use crate::args::Format;
+use crate::output::{Streams, escape_controls, escape_lines};
 
 /// The default hint when no endpoint accepts a connection.
 const NOT_RUNNING_HINT: &str = "is the cluster running? `kvorum local` starts one; specify other nodes with --endpoints or KVORUM_ENDPOINTS";
@@ -73,6 +74,10 @@ pub(crate) struct Report {
     pub(crate) message: String,
     pub(crate) hint: Option<String>,
     pub(crate) details: Map<String, Value>,
+    /// Whether the line ends in the message are meant. Otherwise they are part of a name, and are escaped.
+    is_multiline: bool,
+    /// The same for the hint.
+    is_hint_multiline: bool,
 }
 
 impl Failure {
@@ -84,6 +89,8 @@ impl Failure {
             message: message.into(),
             hint: None,
             details: Map::new(),
+            is_multiline: false,
+            is_hint_multiline: false,
         }))
     }
 
@@ -116,6 +123,24 @@ impl Failure {
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Self {
         if let Self::Report(report) = &mut self {
             report.hint = Some(hint.into());
+        }
+        self
+    }
+
+    /// Sets a hint of several lines.
+    #[must_use]
+    pub(crate) fn multiline_hint(mut self, hint: impl Into<String>) -> Self {
+        if let Self::Report(report) = &mut self {
+            report.is_hint_multiline = true;
+        }
+        self.hint(hint)
+    }
+
+    /// Marks the message as one of several lines.
+    #[must_use]
+    pub(crate) fn multiline(mut self) -> Self {
+        if let Self::Report(report) = &mut self {
+            report.is_multiline = true;
         }
         self
     }
@@ -222,11 +247,14 @@ impl Failure {
                 writeln!(err, "{}", json!({ "error": error }))
             }
             Format::Text | Format::Table => {
-                writeln!(err, "error: {message}")?;
+                let escape = |text: &str, is_multiline: bool| {
+                    if is_multiline { escape_lines(text) } else { escape_controls(text).into_owned() }
+                };
+                writeln!(err, "error: {}", escape(message, report.is_multiline))?;
                 if let Some(hint) = hint {
-                    writeln!(err, "hint: {hint}")?;
+                    writeln!(err, "hint: {}", escape(hint, report.is_hint_multiline))?;
                 }
-                writeln!(err, "code: {code}")
+                writeln!(err, "code: {}", escape_controls(code.as_str()))
             }
         }
     }
@@ -234,12 +262,20 @@ impl Failure {
 
 /// Prints an error on standard error, in the format that all commands share.
 pub fn print_error(format: Format, code: &str, message: &str, hint: Option<&str>) {
-    let failure = Failure::failed(code, message);
+    print_failure(format, Failure::failed(code, message), hint);
+}
+
+/// Like [`print_error`], but keeps the line ends in `message`.
+pub fn print_multiline_error(format: Format, code: &str, message: &str, hint: Option<&str>) {
+    print_failure(format, Failure::failed(code, message).multiline(), hint);
+}
+
+fn print_failure(format: Format, failure: Failure, hint: Option<&str>) {
     let failure = if let Some(hint) = hint { failure.hint(hint) } else { failure };
-    let mut text = Vec::new();
-    // Writing to memory cannot fail.
-    let _ = failure.print(&mut text, format);
-    crate::print_to_stderr(String::from_utf8_lossy(&text).trim_end());
+    let mut streams = Streams::from_process();
+    let mut io = streams.io();
+    io.format = format;
+    io.report(&failure);
 }
 
 impl From<io::Error> for Failure {
@@ -261,7 +297,15 @@ impl From<Error> for Failure {
         let hint = hint_for(&error).map(str::to_owned);
         let code = error.code();
         let message = error.to_string();
-        Self::Report(Box::new(Report { exit, code, message, hint, details: details(error) }))
+        Self::Report(Box::new(Report {
+            exit,
+            code,
+            message,
+            hint,
+            details: details(error),
+            is_multiline: false,
+            is_hint_multiline: false,
+        }))
     }
 }
 

@@ -160,7 +160,7 @@ async fn list(args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         Format::Text => {
             for LeaseDetail { id, ttl, first_key, .. } in &details.leases {
                 let key = first_key.as_ref().map_or_else(String::new, |key| format!("\t{}", escape(key)));
-                io.line(&format!("{id}\t{ttl} s{key}"))?;
+                io.raw_line(&format!("{id}\t{ttl} s{key}"))?;
             }
         }
         Format::Table => {
@@ -216,11 +216,15 @@ async fn show(id: i64, keys: bool, args: &ClientArgs, io: &mut Io<'_>) -> Result
         Format::Table => {
             let mut row = vec![id.to_string(), hexadecimal(id), ttl.to_string(), granted_ttl.to_string()];
             let mut header = vec!["LEASE", "HEXADECIMAL", "TTL", "GRANTED TTL"];
-            if let Some(keys) = keys {
-                header.push("KEYS");
-                row.push(keys.iter().map(|key| escape(key)).collect::<Vec<_>>().join("\n"));
-            }
-            io.rows(&header, vec![row])
+            let Some(keys) = keys else { return io.rows(&header, [row]) };
+
+            // Each further key continues the last column.
+            header.push("KEYS");
+            let blank = vec![String::new(); row.len()];
+            let mut keys = keys.iter().map(|key| escape(key));
+            row.push(keys.next().unwrap_or_default());
+            let further = keys.map(|key| blank.iter().cloned().chain([key]).collect::<Vec<_>>());
+            io.rows(&header, std::iter::once(row).chain(further))
         }
     }
 }

@@ -160,10 +160,8 @@ async fn supervise(
         io.notice(&format!("node {} exited ({status}), {rest}; its log is {log}", node.id));
         if processes.alive() > 0 {
             let secret = if needs_secret { " with the secret in KVORUM_CLUSTER_SECRET" } else { "" };
-            io.notice(&format!(
-                "start it again in another terminal{secret}:\n  {}",
-                processes.start_command(node.id)
-            ));
+            io.notice(&format!("start it again in another terminal{secret}:"));
+            io.notice(&format!("  {}", processes.start_command(node.id)));
         }
     }
     Err(Failure::failed("local", "all nodes have exited"))
@@ -179,7 +177,7 @@ fn print_banner(
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
     let scheme = if certificates.is_some() { "https" } else { "http" };
-    io.line(&format!("A cluster of {} is ready:\n", nodes(plan.nodes.len())))?;
+    io.lines(&format!("A cluster of {} is ready:\n", nodes(plan.nodes.len())))?;
     for node in &plan.nodes {
         let pid = processes.pid(node.id).map_or_else(String::new, |pid| format!("  pid {pid}"));
         let log = node.log.display();
@@ -207,7 +205,7 @@ fn print_banner(
         format!("\n  ETCDCTL_API=3 etcdctl --endpoints {scheme}://{addr}{options} get greeting")
     });
 
-    io.line(&format!(
+    io.lines(&format!(
         "
 Open the console: {scheme}://{}/console/{trust}
 

@@ -10,7 +10,7 @@ use crate::args::{ClientArgs, ConnectionArgs, help, with_port};
 use crate::contexts::{Context, Contexts, TokenCheck};
 use crate::credential_args::{Credentials, no_password};
 use crate::failure::Failure;
-use crate::output::{Environment, Io, or_dash, shell_quote};
+use crate::output::{Environment, Io, escape_controls, or_dash, shell_quote};
 
 pub(crate) const HELP: &str = help!(
     "  kvorum login prod --endpoints kv1,kv2,kv3 --cacert ca.crt --user root
@@ -90,7 +90,7 @@ pub(crate) async fn login(args: LogInArgs, io: &mut Io<'_>) -> Result<(), Failur
     );
     let overriding_variable = overriding_variable(&io.environment, &name, &context);
     let suffix = if overriding_variable.is_some() { "" } else { "; it is now the current cluster" };
-    let text = format!("{done}{suffix}\nconsole: {}", console_url(&context));
+    let text = format!("{}{suffix}\nconsole: {}", escape_controls(&done), console_url(&context));
 
     Contexts::update(&io.environment, |contexts| {
         contexts.clusters.insert(name.clone(), context);
@@ -106,7 +106,7 @@ pub(crate) async fn login(args: LogInArgs, io: &mut Io<'_>) -> Result<(), Failur
     if connection.login.is_user_exported() {
         io.notice("warning: KVORUM_USER overrides this login; unset it to avoid the password prompt");
     }
-    io.done(&text, &json)
+    io.done_lines(&text, &json)
 }
 
 /// Returns the user whose token `context` holds.

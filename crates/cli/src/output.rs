@@ -2,6 +2,9 @@
 //!
 //! Commands write to an [`Io`], never directly to the process's streams, so that tests capture exactly what a
 //! user would see.
+//!
+//! [`Io`] escapes the control characters in all text that it prints, so a name needs no care at its call site.
+//! The exceptions are explicit: [`Io::lines`] keeps line ends, and [`Io::raw_line`] and `Io::out` keep everything.
 
 use std::io::{self, BufRead, BufReader, BufWriter, IsTerminal as _, Write};
 use std::path::PathBuf;
@@ -10,7 +13,7 @@ use bytes::Bytes;
 use clap::builder::styling::{AnsiColor, Style};
 use comfy_table::{ContentArrangement, Table, presets};
 use kvorum_client::{Item, insert_bytes};
-pub(crate) use kvorum_units::{human_size, pluralize, shell_quote};
+pub(crate) use kvorum_units::{escape_controls, human_size, pluralize, shell_quote};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
@@ -88,9 +91,14 @@ fn colour_labels(text: &str) -> String {
     text.split_inclusive('\n').map(coloured).collect()
 }
 
-/// Prints a message to the process's stderr, with its labels coloured on a terminal.
+/// Prints a message of one or more lines to the process's stderr, with its labels coloured on a terminal.
 pub fn print_to_stderr(text: &str) {
-    Streams::from_process().io().notice(text);
+    Streams::from_process().io().raw_notice(&escape_lines(text));
+}
+
+/// Escapes all control characters except line ends.
+pub(crate) fn escape_lines(text: &str) -> String {
+    text.split('\n').map(escape_controls).collect::<Vec<_>>().join("\n")
 }
 
 /// The process's standard streams.
@@ -125,6 +133,16 @@ impl Streams {
 impl Io<'_> {
     /// Prints one line of output.
     pub(crate) fn line(&mut self, text: &str) -> Result<(), Failure> {
+        self.raw_line(&escape_controls(text))
+    }
+
+    /// Prints several lines of output. The caller must escape or quote the names in them.
+    pub(crate) fn lines(&mut self, text: &str) -> Result<(), Failure> {
+        self.raw_line(&escape_lines(text))
+    }
+
+    /// Prints `text` unchanged, with a line end. It is for JSON, and for escaped fields with tabs between them.
+    pub(crate) fn raw_line(&mut self, text: &str) -> Result<(), Failure> {
         Ok(writeln!(self.out, "{text}")?)
     }
 
@@ -139,7 +157,7 @@ impl Io<'_> {
 
     /// Prints one line in the given style.
     pub(crate) fn styled_line(&mut self, style: Style, text: &str) -> Result<(), Failure> {
-        self.line(&self.paint(style, text))
+        self.raw_line(&self.paint(style, &escape_controls(text)))
     }
 
     /// Prints `message` on a terminal if a list is empty. Piped output stays empty, so that lines can be
@@ -157,12 +175,17 @@ impl Io<'_> {
 
     /// Prints one line of JSON.
     pub(crate) fn json(&mut self, json: &impl Serialize) -> Result<(), Failure> {
-        self.line(&serde_json::to_string(json).expect("plain fields always serialize"))
+        self.raw_line(&serde_json::to_string(json).expect("plain fields always serialize"))
     }
 
     /// Prints a command's result as text or JSON.
     pub(crate) fn done(&mut self, text: &str, json: &impl Serialize) -> Result<(), Failure> {
         if self.is_json() { self.json(json) } else { self.line(text) }
+    }
+
+    /// Prints a command's result as several [lines](Self::lines) of text, or as JSON.
+    pub(crate) fn done_lines(&mut self, text: &str, json: &impl Serialize) -> Result<(), Failure> {
+        if self.is_json() { self.json(json) } else { self.lines(text) }
     }
 
     /// Prints a command's result as text, JSON, or a one-row table with `cells` under `header`.
@@ -206,7 +229,7 @@ impl Io<'_> {
         let key = escape(&item.key);
         match &item.value {
             None => self.line(&key),
-            Some(value) => self.line(&format!("{key}\t{}", escape(value))),
+            Some(value) => self.raw_line(&format!("{key}\t{}", escape(value))),
         }
     }
 
@@ -228,6 +251,12 @@ impl Io<'_> {
         header: &[&str],
         rows: impl IntoIterator<Item = Vec<String>>,
     ) -> Vec<String> {
+        // Escape before the layout, which depends on the cells' widths.
+        let escape_row = |row: Vec<String>| -> Vec<String> {
+            row.iter().map(|cell| escape_controls(cell).into_owned()).collect()
+        };
+        let rows = rows.into_iter().map(escape_row);
+
         let mut table = Table::new();
         table.set_content_arrangement(ContentArrangement::Disabled);
         let has_borders = self.format == Format::Table;
@@ -254,6 +283,10 @@ pub(crate) struct Progress {
 impl Io<'_> {
     /// Prints a line to stderr. Best effort: write errors are ignored.
     pub(crate) fn notice(&mut self, text: &str) {
+        self.raw_notice(&escape_controls(text));
+    }
+
+    fn raw_notice(&mut self, text: &str) {
         let is_coloured = self.err_is_terminal && self.environment.has_colours;
         let _ = writeln!(self.err, "{}", if is_coloured { colour_labels(text) } else { text.to_owned() });
     }
@@ -263,7 +296,7 @@ impl Io<'_> {
         let mut text = Vec::new();
         let _ = failure.print(&mut text, self.format);
         if let Some(text) = String::from_utf8_lossy(&text).strip_suffix('\n') {
-            self.notice(text);
+            self.raw_notice(text);
         }
     }
 
@@ -304,7 +337,7 @@ impl Io<'_> {
 
     fn rewrite(&mut self, text: &str) {
         self.progress.on_line = true;
-        let _ = write!(self.err, "\r\x1b[2K{text}").and_then(|()| self.err.flush());
+        let _ = write!(self.err, "\r\x1b[2K{}", escape_controls(text)).and_then(|()| self.err.flush());
     }
 }
 
@@ -313,19 +346,7 @@ impl Io<'_> {
 pub(crate) fn escape(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            match c {
-                '\t' => out.push_str("\\t"),
-                '\n' => out.push_str("\\n"),
-                '\r' => out.push_str("\\r"),
-                '\\' => out.push_str("\\\\"),
-                c if c.is_control() => {
-                    let mut buffer = [0; 4];
-                    hex(&mut out, c.encode_utf8(&mut buffer).as_bytes());
-                }
-                c => out.push(c),
-            }
-        }
+        out.push_str(&escape_controls(&chunk.valid().replace('\\', r"\\")));
         hex(&mut out, chunk.invalid());
     }
     out
@@ -422,6 +443,47 @@ mod tests {
         assert_eq!(escape(b"a\tb\nc\\d\r\0\x7f"), "a\\tb\\nc\\\\d\\r\\x00\\x7f");
         assert_eq!(escape(b"\xff\xc3a"), "\\xff\\xc3a");
         assert_eq!(escape("\u{85}".as_bytes()), "\\xc2\\x85");
+    }
+
+    #[test]
+    fn every_kind_of_text_output_is_escaped() {
+        let (name, shown) = ("a\x1b\n\t\u{202e}", r"a\x1b\n\t\xe2\x80\xae");
+        let mut captured = Captured::default();
+        let mut io = captured.io();
+        io.line(name).unwrap();
+        io.styled_line(GOOD, name).unwrap();
+        io.rows(&["NAME", "ID"], [vec![name.to_owned(), "1".to_owned()]]).unwrap();
+        io.notice(name);
+        io.report(&Failure::failed("c", name).hint(name));
+        io.err_is_terminal = true;
+        io.stage(name);
+
+        let header = format!("{:width$}  ID", "NAME", width = shown.len());
+        assert_eq!(captured.out(), format!("{shown}\n{shown}\n{header}\n{shown}  1\n"));
+        assert_eq!(
+            captured.err(),
+            format!("{shown}\nerror: {shown}\nhint: {shown}\ncode: c\n\r\x1b[2K{shown}")
+        );
+    }
+
+    #[test]
+    fn json_output_is_exact() {
+        let name = "a\x1b\n\x7f\u{9b}\u{202e}";
+        let mut captured = Captured::default();
+        let mut io = Io { format: Format::Json, ..captured.io() };
+        io.done(name, &name).unwrap();
+        io.report(&Failure::usage(name));
+        assert_eq!(serde_json::from_str::<Value>(captured.out()).unwrap(), name);
+        assert_eq!(serde_json::from_str::<Value>(captured.err()).unwrap()["error"]["message"], name);
+    }
+
+    #[test]
+    fn multiline_error_keeps_only_its_line_ends() {
+        let mut captured = Captured::default();
+        captured.io().report(&Failure::failed("c", "a\n\x1b").multiline().hint("b\nc"));
+        captured.io().report(&Failure::failed("c", "a\nb").multiline_hint("c\n\x1b"));
+        let expected = "error: a\n\\x1b\nhint: b\\nc\ncode: c\nerror: a\\nb\nhint: c\n\\x1b\ncode: c\n";
+        assert_eq!(captured.err(), expected);
     }
 
     #[test]

@@ -11,6 +11,7 @@ use std::io::{self, Read as _, Write as _};
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
 
 use crate::failure::{Exit, Failure};
+use crate::output::escape_controls;
 
 /// The terminal used for prompts.
 pub(crate) enum Terminal {
@@ -44,7 +45,7 @@ impl Terminal {
                 let Ok(mut terminal) = OpenOptions::new().read(true).write(true).open("/dev/tty") else {
                     return Ok(None);
                 };
-                let written = terminal.write_all(prompt.as_bytes());
+                let written = terminal.write_all(escape_controls(prompt).as_bytes());
                 // Only a newline ends the input; there are no cancel keys.
                 written.and_then(|()| read_line(&mut terminal, [0, 0])).map_err(|error| {
                     Failure::failed("input", format!("cannot read from the terminal: {error}"))
@@ -103,7 +104,9 @@ fn prompt_hidden_on(terminal: &mut File, prompt: &str) -> io::Result<Reply> {
     hidden.special_codes[SpecialCodeIndex::VEOL] = interrupt;
     hidden.special_codes[SpecialCodeIndex::VEOL2] = quit;
     tcsetattr(&*terminal, OptionalActions::Flush, &hidden)?;
-    let reply = terminal.write_all(prompt.as_bytes()).and_then(|()| read_line(terminal, [interrupt, quit]));
+    let reply = terminal
+        .write_all(escape_controls(prompt).as_bytes())
+        .and_then(|()| read_line(terminal, [interrupt, quit]));
     tcsetattr(&*terminal, OptionalActions::Now, &before)?;
     terminal.write_all(b"\n")?;
     reply

@@ -230,7 +230,11 @@ async fn get(role: &str, args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failu
 /// Prints user or role names, one per line.
 pub(crate) fn print_names(kind: &str, names: &[String], io: &mut Io<'_>) -> Result<(), Failure> {
     io.notice_if_empty(names.is_empty(), &format!("no {kind}"));
-    io.list(names, &json!({ kind: names }), String::clone, &[&kind.to_uppercase()], |name| vec![name.clone()])
+    // Backslashes are escaped too, as in keys, so that no two names look the same.
+    let shown: Vec<_> = names.iter().map(|name| escape(name.as_bytes())).collect();
+    io.list(&shown, &json!({ kind: names }), String::clone, &[&kind.to_uppercase()], |name| {
+        vec![name.clone()]
+    })
 }
 
 /// Describes a permission: `readwrite prefix a/`.

@@ -123,7 +123,7 @@ async fn json(client: &Client, options: ListOptions, io: &mut Io<'_>) -> Result<
         page = scan.next_page().await?;
     }
     let end = if separator == "\n" { "" } else { "\n" };
-    io.line(&format!("{end}],\"more\":{}}}", scan.more()))
+    io.raw_line(&format!("{end}],\"more\":{}}}", scan.more()))
 }
 
 async fn table(client: &Client, options: ListOptions, io: &mut Io<'_>) -> Result<(), Failure> {

@@ -191,7 +191,7 @@ async fn generate(
     for warning in &changes.warnings {
         io.notice(&format!("warning: {warning}"));
     }
-    io.line(&next_steps(&plan, out, &written, &changes, password.as_deref()))
+    io.lines(&next_steps(&plan, out, &written, &changes, password.as_deref()))
 }
 
 /// Returns whether a run writes all of `dir` for node `id`: the node is new, or its directory was moved away.

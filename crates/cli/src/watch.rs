@@ -114,7 +114,7 @@ fn line(revision: i64, event: &Event, previous: bool, io: &mut Io<'_>) -> Result
         let before = event.previous().and_then(|item| item.value.as_deref());
         line.push_str(&before.map_or_default(escape));
     }
-    io.line(&line)
+    io.raw_line(&line)
 }
 
 fn change_json(revision: i64, events: &[Event]) -> Value {

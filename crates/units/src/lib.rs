@@ -4,6 +4,8 @@
 //! numbers with units, such as `500ms`, `1.5s`, `1h30m` or `2 days`; an option either requires the unit or
 //! chooses that of a bare number. A size is a whole number of bytes, or of binary units, such as `64MiB` or `1 TiB`.
 //!
+//! It also escapes and quotes the names and paths in those messages.
+//!
 //! Errors are messages for the user, so the parsers can be passed to clap's `value_parser`.
 
 mod format;
@@ -14,7 +16,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 pub use self::format::{format_elapsed, format_time, human_size, pluralize};
-pub use self::text::shell_quote;
+pub use self::text::{escape_controls, shell_quote};
 
 /// Parses a duration in which every number has a unit. Returns `None` if `text` is no such duration.
 pub fn duration_with_unit(text: &str) -> Option<Duration> {

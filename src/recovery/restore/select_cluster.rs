@@ -279,5 +279,5 @@ async fn ambiguity_error(all: &[Candidate], args: &SourceSpec, location: &str) -
     let hint = format!(
         "repeat the command with --cluster ID; `{dry_run}` shows a cluster's contents without restoring it"
     );
-    source_error(message).hint(hint)
+    RecoveryError { is_multiline: true, ..source_error(message).hint(hint) }
 }

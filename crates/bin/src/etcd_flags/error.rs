@@ -1,5 +1,7 @@
 //! The error for options with which no node can start.
 
+use kvorum_units::escape_controls;
+
 /// Why the options were rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
@@ -16,6 +18,7 @@ impl FlagError {
     }
 
     pub(super) fn failure(message: impl Into<String>) -> Self {
-        Self { code: 1, message: message.into() }
+        let message: String = message.into();
+        Self { code: 1, message: escape_controls(&message).into_owned() }
     }
 }

@@ -4,6 +4,7 @@
 
 mod json;
 mod rotation;
+mod text;
 
 use std::fs::File;
 use std::io::{self, IsTerminal};
@@ -18,6 +19,7 @@ use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 use self::json::JsonLines;
 use self::rotation::RotatingFile;
 pub(crate) use self::rotation::Rotation;
+use self::text::EscapedFields;
 
 /// A log destination.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,7 +90,7 @@ pub(crate) fn init_with_outputs(
         // Otherwise a failed write is reported with `eprintln!`, which panics if standard error fails too.
         .log_internal_errors(false);
     match format {
-        LogFormat::Text => lines.finish().try_init()?,
+        LogFormat::Text => lines.fmt_fields(EscapedFields).finish().try_init()?,
         LogFormat::Json => lines.json().event_format(JsonLines::Own).finish().try_init()?,
         LogFormat::Etcd => lines.json().event_format(JsonLines::Etcd).finish().try_init()?,
     }

@@ -100,7 +100,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, RecoveryError> {
     let recovered = block_on(recovery::execute(&plan, options))??;
     let mut report = with_outcome(Report { lines, json }, plan.chosen(), recovered, args.fence);
     if args.force && !args.fence {
-        report.lines.push(DRILL_ADVICE.to_owned());
+        report.lines.extend(DRILL_ADVICE.lines().map(str::to_owned));
     }
     Ok(report)
 }

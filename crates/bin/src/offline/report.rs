@@ -4,6 +4,7 @@ use std::io::{self, Write as _};
 
 use kvorum::recovery::RecoveryError;
 use kvorum_cli::Format;
+use kvorum_units::escape_controls;
 use serde_json::Value;
 
 const SUCCESS: u8 = 0;
@@ -22,7 +23,8 @@ pub(super) struct Report {
 
 /// Prints `error` to standard error and returns `code`.
 pub(super) fn report_error(form: Format, error: &RecoveryError, code: u8) -> u8 {
-    kvorum_cli::print_error(form, error.code, &error.message, error.hint.as_deref());
+    let print = if error.is_multiline { kvorum_cli::print_multiline_error } else { kvorum_cli::print_error };
+    print(form, error.code, &error.message, error.hint.as_deref());
     code
 }
 
@@ -34,7 +36,9 @@ pub(super) fn report(form: Format, outcome: Result<Report, RecoveryError>) -> u8
     };
     let text = match form {
         Format::Json => json.to_string(),
-        Format::Text | Format::Table => lines.join("\n"),
+        Format::Text | Format::Table => {
+            lines.iter().map(|line| escape_controls(line)).collect::<Vec<_>>().join("\n")
+        }
     };
     let mut out = io::stdout();
     match writeln!(out, "{text}").and_then(|()| out.flush()) {

@@ -87,7 +87,7 @@ async fn status_of_cluster(args: &StatusArgs, io: &mut Io<'_>) -> Result<(), Fai
     let to_failure = |advice: &Advice| {
         let steps = placeholders.steps(advice);
         let hint: Vec<_> = steps.lines().map(|line| line.trim_start_matches("# ")).collect();
-        Failure::failed(advice.code.as_str(), advice.message.as_str()).hint(hint.join("\n  "))
+        Failure::failed(advice.code.as_str(), advice.message.as_str()).multiline_hint(hint.join("\n  "))
     };
     finish(&reasons.into_iter().map(to_failure).collect::<Vec<_>>(), io)
 }

@@ -81,7 +81,7 @@ impl Printer {
         }
         for Difference { key, from, to } in skipped {
             let lease = to.iter().chain(from).find_map(|item| item.lease).unwrap_or_default();
-            io.styled_line(WARNING, &format!("! {}\t(skipped: lease {lease})", escape(key)))?;
+            io.raw_line(&io.paint(WARNING, &format!("! {}\t(skipped: lease {lease})", escape(key))))?;
         }
         Ok(())
     }
@@ -107,10 +107,12 @@ impl Printer {
             None => "\t(no lease)".to_owned(),
         };
         if let Some(from) = from {
-            io.styled_line(BAD, &format!("- {key}\t{}{}", render_value(before, after), lease(from)))?;
+            let line = format!("- {key}\t{}{}", render_value(before, after), lease(from));
+            io.raw_line(&io.paint(BAD, &line))?;
         }
         if let Some(to) = to {
-            io.styled_line(GOOD, &format!("+ {key}\t{}{}", render_value(after, before), lease(to)))?;
+            let line = format!("+ {key}\t{}{}", render_value(after, before), lease(to));
+            io.raw_line(&io.paint(GOOD, &line))?;
         }
         Ok(())
     }
@@ -136,7 +138,7 @@ impl Printer {
         let end = if self.separator == "\n" { "" } else { "\n" };
         // Splice these fields into the object that `begin` opened.
         let counts = json!(counts).to_string();
-        io.line(&format!("{end}],{}", counts.strip_prefix('{').unwrap_or(&counts)))
+        io.raw_line(&format!("{end}],{}", counts.strip_prefix('{').unwrap_or(&counts)))
     }
 
     /// Returns a one-line summary of the counts.

@@ -561,7 +561,7 @@ fn report_writes(
 
 /// Prints what was written, with any warnings.
 fn print_summary(writer: &Writer<'_>, io: &mut Io<'_>) -> Result<(), Failure> {
-    io.line(&text_summary(writer))?;
+    io.lines(&text_summary(writer))?;
     io.out.flush()?;
     if let lost @ 1.. = writer.without_lease {
         io.notice(&format!("warning: {lost} of the keys had an expired lease and were restored without it"));

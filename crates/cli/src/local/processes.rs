@@ -165,7 +165,7 @@ impl NodeProcesses {
             node.id,
             node.log.display()
         );
-        Failure::failed("local", message)
+        Failure::failed("local", message).multiline()
     }
 
     /// Sends SIGTERM to all nodes, and kills those still running after a timeout or a second stop signal.

@@ -83,7 +83,11 @@ async fn observe(client: &Client, name: &[u8], io: &mut Io<'_>) -> Result<(), Fa
         let leader = leader.map(|Leader { key, value, revision, .. }| {
             key_json(&key).bytes("value", &value).with("revision", revision)
         });
-        io.done(&or_dash(text), &json!({ "leader": leader }))?;
+        if io.is_json() {
+            io.json(&json!({ "leader": leader }))?;
+        } else {
+            io.raw_line(&or_dash(text))?;
+        }
         io.out.flush()?;
     }
 }

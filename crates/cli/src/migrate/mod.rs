@@ -323,7 +323,7 @@ impl Run<'_> {
             feed = new.map(|_| Feed::start(Arc::clone(self.old), revision + 1));
             let saved = copy::save(self.old, path, io).await?;
             io.clear_progress();
-            io.done(&saved.text(), &saved.json())?;
+            io.done_lines(&saved.text(), &saved.json())?;
             io.out.flush()?;
             saved_revision = Some(saved.revision);
         }
@@ -343,7 +343,7 @@ impl Run<'_> {
         if self.args.cutover {
             let summary = self.cut_over(&mut replay, &mut feed, io).await?;
             io.clear_progress();
-            return io.done(&summary.text(self.args), &summary.json(self.args));
+            return io.done_lines(&summary.text(self.args), &summary.json(self.args));
         }
 
         // Without a cutover, report that the clusters are equal, and keep them so.

@@ -9,7 +9,7 @@ use super::leases::Lease;
 use super::renewals::Renewals;
 use super::verify::KeyCount;
 use super::write_freeze::DISARM;
-use crate::output::{Object, escape, pluralize};
+use crate::output::{Object, escape, escape_controls, pluralize};
 
 /// Maximum number of deleted keys that the text names.
 const MAX_NAMED_KEYS: usize = 10;
@@ -89,7 +89,7 @@ impl Summary {
         let keys = pluralize(self.keys, "key");
         let leases = pluralize(self.leases, "lease");
         let mut lines = vec![format!("cut over at revision {}: {keys}, {leases}", self.cutover_revision)];
-        lines.extend(self.changes());
+        lines.extend(self.changes().iter().map(|line| escape_controls(line).into_owned()));
         lines.extend(self.renewals.as_ref().map(Renewals::notice));
 
         // What the operator must do comes last, where it is seen.
