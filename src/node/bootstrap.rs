@@ -12,6 +12,7 @@ use std::time::Duration;
 use kvorum_config::{
     ClientListener, Config, ETCD_CLUSTER_VERSION, EtcdNode, JoinAs, ListenAddr, TlsIdentity,
 };
+use kvorum_units::{shell_quote, shell_quote_path};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -160,8 +161,8 @@ impl Bootstrapper<'_> {
         if let Some(EtcdNode { initial_cluster: None, attributes, .. }) = &config.etcd {
             return Err(format!(
                 "no cluster has added this node; run `etcdctl member add {} --peer-urls={}` against the cluster, and make sure that it has a leader",
-                attributes.name,
-                attributes.peer_urls.join(",")
+                shell_quote(&attributes.name),
+                shell_quote(&attributes.peer_urls.join(","))
             ));
         }
 
@@ -214,19 +215,19 @@ fn init_command(members: &Members) -> String {
     } else {
         config.network.http_addr.clone()
     };
-    let mut args = vec![format!("kvorum init --endpoints {endpoint}")];
+    let mut args = vec![format!("kvorum init --endpoints {}", shell_quote(&endpoint))];
 
     let clients = &config.security.tls.clients;
     if let TlsIdentity::Files { cert_file, key_file } = &clients.identity {
         let ca_file = clients.trusted_ca_file.clone().unwrap_or_else(|| cert_file.with_file_name("ca.crt"));
-        args.push(format!("--cacert {}", ca_file.display()));
+        args.push(format!("--cacert {}", shell_quote_path(&ca_file)));
         if clients.trusted_ca_file.is_some() {
-            args.push(format!("--cert {} --key {}", cert_file.display(), key_file.display()));
+            args.push(format!("--cert {} --key {}", shell_quote_path(cert_file), shell_quote_path(key_file)));
         }
     }
 
     if config.security.secret().is_some() || members.node.awaits_root() {
-        args.push(format!("--token-file {}", config.data_dir.join("operator-token").display()));
+        args.push(format!("--token-file {}", shell_quote_path(&config.data_dir.join("operator-token"))));
     }
     args.join(" ")
 }

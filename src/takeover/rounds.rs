@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use kvorum_config::{EtcdNode, InitialCluster};
+use kvorum_units::shell_quote_path;
 use tokio::time::Instant;
 
 use super::key_hashes;
@@ -72,8 +73,8 @@ pub(crate) fn retire_etcd_files(data: &DataDir, etcd: &EtcdNode) {
     }
     let kept = data.root().join(IMPORTED);
     if kept.exists() {
-        let wal = etcd.wal_dir.as_ref().map_or_default(|dir| format!(" {}/*.wal", dir.display()));
-        let command = format!("rm -r {}{wal}", kept.display());
+        let wal = etcd.wal_dir.as_ref().map_or_default(|dir| format!(" {}/*.wal", shell_quote_path(dir)));
+        let command = format!("rm -r {}{wal}", shell_quote_path(&kept));
         tracing::info!(
             command,
             "etcd's files are no longer used; delete them once all members are ready and you have a new snapshot"

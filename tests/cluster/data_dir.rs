@@ -110,6 +110,12 @@ fn unwritable_data_dir_is_rejected_with_the_user_to_give_it_to() {
 }
 
 #[test]
+fn data_dir_is_quoted_in_the_suggested_command() {
+    let remedy = format!("`chown -R {} '/proc/sys/my data'`", rustix::process::geteuid().as_raw());
+    assert_rejected(&serve(1, "/proc/sys/my data".as_ref()), 1, &remedy);
+}
+
+#[test]
 fn data_dir_of_newer_format_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("IDENTITY"), r#"{"format":99,"node_id":1}"#).unwrap();

@@ -38,3 +38,22 @@ async fn names_are_escaped_in_text_and_exact_in_json() {
     let listed: Value = serde_json::from_str(&cli.ok(&["user", "list", "--json"]).await).unwrap();
     assert_eq!(listed["users"][0], NAME);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn suggested_command_works_when_pasted_whatever_the_name() {
+    let cluster = Builder::new().bootstrap(1).await;
+    let cli = Cli::new(&cluster);
+    for name in [NAME, "-it's $me"] {
+        cli.ok(&["user", "add", "--new-password", "old", "--", name]).await;
+        let changed = cli.ok(&["user", "passwd", "--keep-old", "--new-password", "new", "--", name]).await;
+        let arguments = changed.split('`').nth(1).unwrap().strip_prefix("kvorum ").unwrap();
+        assert!(!arguments.contains(char::is_control), "{changed:?}");
+
+        let script = format!(r"printf '%s\0' {arguments}");
+        let output = tokio::process::Command::new("bash").args(["-c", &script]).output().await.unwrap();
+        let words = String::from_utf8(output.stdout).unwrap();
+        cli.ok(&words.split_terminator('\0').collect::<Vec<_>>()).await;
+        let user = cli.ok(&["user", "get", "--json", "--", name]).await;
+        assert!(user.contains(r#""has_old_password":false"#), "{user}");
+    }
+}

@@ -20,7 +20,7 @@ use self::directory::RetentionPolicy;
 use self::status::StatusArgs;
 use crate::args::{ClientArgs, Format, OutputArgs, help};
 use crate::failure::{Exit, Failure};
-use crate::output::{Io, human_size, or_dash};
+use crate::output::{Io, human_size, or_dash, shell_quote_path};
 
 /// Error code for problems with backup files.
 const BACKUP_ERROR: &str = "backup";
@@ -232,9 +232,8 @@ fn verify(files: &[PathBuf], io: &mut Io<'_>) -> Result<(), Failure> {
         match kvorum_backup_format::verify(path) {
             Ok(Verified { header, .. }) => intact.push(BackupFile::new(path, header)),
             Err(error) if path.is_dir() => {
-                let files = path.join("*.backup");
-                failures
-                    .push(backup_error(&error).hint(format!("specify the files in it: {}", files.display())));
+                let dir = shell_quote_path(&path.join(""));
+                failures.push(backup_error(&error).hint(format!("specify the files in it: {dir}*.backup")));
             }
             Err(error) => failures.push(backup_error(&error)),
         }

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::args::{Format, OutputArgs, help};
 use crate::failure::{Exit, Failure};
-use crate::output::{Io, Object, or_dash};
+use crate::output::{Io, Object, or_dash, shell_quote_path};
 use store::{CA_NAME, failure};
 pub(crate) use store::{CertDir, Issued, Owner, io_failure};
 
@@ -250,10 +250,10 @@ fn next_steps(store: &CertDir, signed: &[Issued], io: &mut Io<'_>) -> Result<(),
         io.line(&format!(
             "  {}  --cert-file {} --key-file {} --trusted-ca-file {} --client-crl-file {}",
             owner.name,
-            certificate.display(),
-            key.display(),
-            ca.display(),
-            crl.display()
+            shell_quote_path(certificate),
+            shell_quote_path(key),
+            shell_quote_path(&ca),
+            shell_quote_path(&crl)
         ))?;
     }
     if with_role(Role::Member).next().is_some() {
@@ -263,14 +263,14 @@ fn next_steps(store: &CertDir, signed: &[Issued], io: &mut Io<'_>) -> Result<(),
 
     if let Some(client) = with_role(Role::Client).next() {
         io.lines(&format!("\nClients connect with:\n\n{}", exports(&ca, client)))?;
-        let certificate = client.certificate.display();
-        let key = client.key.display();
+        let certificate = shell_quote_path(&client.certificate);
+        let key = shell_quote_path(&client.key);
         io.lines(&format!(
             "\nFor the console, a browser must trust {}. If nodes have --trusted-ca-file, it also\n\
              needs a client certificate, which it can import from this file:\n\n  \
              openssl pkcs12 -export -in {certificate} -inkey {key} -out {}",
-            ca.display(),
-            client.certificate.with_extension("p12").display()
+            shell_quote_path(&ca),
+            shell_quote_path(&client.certificate.with_extension("p12"))
         ))?;
     }
     Ok(())
@@ -283,7 +283,7 @@ fn exports(ca: &Path, client: &Issued) -> String {
         ("KVORUM_CERT", client.certificate.as_path()),
         ("KVORUM_KEY", client.key.as_path()),
     ];
-    lines.map(|(name, path)| format!("  export {name}={}", path.display())).join("\n")
+    lines.map(|(name, path)| format!("  export {name}={}", shell_quote_path(path))).join("\n")
 }
 
 fn issued_json(store: &CertDir, signed: &[Issued]) -> Value {

@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::args::{ClientArgs, help};
 use crate::failure::Failure;
 use crate::history::ReusableOptions;
-use crate::output::{Io, or_dash};
+use crate::output::{Io, or_dash, shell_quote};
 use crate::status::{Placeholders, add_names};
 use replace::ReplaceArgs;
 
@@ -475,8 +475,10 @@ async fn initial_voters(
         }
         (Some(first), _) if !given.is_empty() => Ok((first, given)),
         (Some(first), None) => Ok((first, nodes.into_iter().map(|(id, (_, addr))| (id, addr)).collect())),
-        (Some(first), Some(unreachable)) => Err(unreachable
-            .hint(format!("start it, or bootstrap without it with `kvorum init --endpoints {first}`"))),
+        (Some(first), Some(unreachable)) => Err(unreachable.hint(format!(
+            "start it, or bootstrap without it with `kvorum init --endpoints {}`",
+            shell_quote(&first)
+        ))),
     }
 }
 

@@ -8,7 +8,7 @@ use kvorum_client::{Error, ErrorCode, TlsFault, UnavailableCause};
 use serde_json::{Map, Value, json};
 
 use crate::args::Format;
-use crate::output::{Streams, escape_controls, escape_lines};
+use crate::output::{Streams, escape_controls, escape_lines, shell_quote};
 
 /// The default hint when no endpoint accepts a connection.
 const NOT_RUNNING_HINT: &str = "is the cluster running? `kvorum local` starts one; specify other nodes with --endpoints or KVORUM_ENDPOINTS";
@@ -218,7 +218,8 @@ impl Failure {
     pub(crate) fn from_write_error(error: Error) -> Self {
         let Error::OutcomeUnknown { idempotency_key: Some(key), .. } = &error else { return error.into() };
         let hint = format!(
-            "retry with --idempotency-key {key}: the write is then applied exactly once, whatever the first outcome"
+            "retry with --idempotency-key {}: the write is then applied exactly once, whatever the first outcome",
+            shell_quote(key)
         );
         Self::from(error).hint(hint)
     }

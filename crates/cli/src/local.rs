@@ -19,7 +19,7 @@ use kvorum_client::Client;
 
 use crate::args::{SecretArgs, help};
 use crate::failure::Failure;
-use crate::output::{Io, pluralize};
+use crate::output::{Io, pluralize, shell_quote, shell_quote_path};
 use crate::signals::StopSignals;
 use plan::Plan;
 use processes::NodeProcesses;
@@ -186,17 +186,17 @@ fn print_banner(
     }
 
     // The examples include only the variables and options that this cluster needs.
-    let program = std::env::args().next().unwrap_or_else(|| "kvorum".to_owned());
+    let program = shell_quote(&std::env::args().next().unwrap_or_else(|| "kvorum".to_owned()));
     let (Some(first), Some(last)) = (plan.nodes.first(), plan.nodes.last()) else { return Ok(()) };
     let endpoints = plan.addrs().collect::<Vec<_>>().join(",");
     // Commands find the secret in the default directory on their own.
     let secret = if has_own_secret && plan.dir != Path::new(DEFAULT_DIR) {
         let path = std::path::absolute(secret::file(&plan.dir))?;
-        format!("\n  export KVORUM_CLUSTER_SECRET_FILE={}", path.display())
+        format!("\n  export KVORUM_CLUSTER_SECRET_FILE={}", shell_quote_path(&path))
     } else {
         String::new()
     };
-    let ca = certificates.map(|certificates| certificates.ca.display());
+    let ca = certificates.map(|certificates| shell_quote_path(&certificates.ca));
     let (exports, trust) = ca.map_or_else(Default::default, |file| {
         (format!("\n  export KVORUM_CACERT={file}"), format!("\nYour browser must trust {file}."))
     });

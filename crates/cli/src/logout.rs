@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::args::{ConnectionArgs, OutputArgs, help};
 use crate::contexts::{Context, Contexts};
 use crate::failure::Failure;
-use crate::output::{Io, shell_quote};
+use crate::output::{Io, last_argument};
 use crate::time_spec::format_time;
 
 /// Timeout for ending the token: long enough for an election, short enough to wait for during an outage.
@@ -60,7 +60,7 @@ impl ValidToken {
         format!(
             "the token is still valid until {expiry}, or until `kvorum user passwd {}` ends all logins of \
              that user; {}",
-            shell_quote(user),
+            last_argument(user),
             self.reason
         )
     }

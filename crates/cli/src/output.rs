@@ -13,7 +13,7 @@ use bytes::Bytes;
 use clap::builder::styling::{AnsiColor, Style};
 use comfy_table::{ContentArrangement, Table, presets};
 use kvorum_client::{Item, insert_bytes};
-pub(crate) use kvorum_units::{escape_controls, human_size, pluralize, shell_quote};
+pub(crate) use kvorum_units::{escape_controls, human_size, pluralize, shell_quote, shell_quote_path};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
@@ -341,6 +341,12 @@ impl Io<'_> {
     }
 }
 
+/// Quotes `name` as the last argument of a command, where it must not be taken for an option.
+pub(crate) fn last_argument(name: &str) -> String {
+    let separator = if name.starts_with('-') { "-- " } else { "" };
+    format!("{separator}{}", shell_quote(name))
+}
+
 /// Escapes bytes for single-line output. Control characters, backslashes and invalid UTF-8 become `\t`, `\n`,
 /// `\r`, `\\` or `\xHH`; other text is unchanged.
 pub(crate) fn escape(bytes: &[u8]) -> String {
@@ -484,6 +490,11 @@ mod tests {
         captured.io().report(&Failure::failed("c", "a\nb").multiline_hint("c\n\x1b"));
         let expected = "error: a\n\\x1b\nhint: b\\nc\ncode: c\nerror: a\\nb\nhint: c\n\\x1b\ncode: c\n";
         assert_eq!(captured.err(), expected);
+    }
+
+    #[test]
+    fn last_argument_is_never_an_option() {
+        assert_eq!(["bob", "a b", "-x"].map(last_argument), ["bob", "'a b'", "-- -x"]);
     }
 
     #[test]

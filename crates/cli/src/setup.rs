@@ -24,7 +24,7 @@ use crate::args::{OutputArgs, help};
 use crate::atomic_file::{PRIVATE, parent_dir, replace};
 use crate::cert::{CertDir, LOOPBACK, Owner, io_failure};
 use crate::failure::Failure;
-use crate::output::{Io, shell_quote};
+use crate::output::{Io, shell_quote, shell_quote_path};
 use backup::{BackupArgs, is_backup_option};
 use config_text::{ConfigText, Settings};
 use inherit::{Inherited, Source};
@@ -347,13 +347,14 @@ fn next_steps(
     password: Option<&str>,
 ) -> String {
     let new: Vec<_> = written.iter().filter(|(_, is_new)| *is_new).map(|(node, _)| *node).collect();
-    let admin = shell_quote(&out.join(ADMIN).to_string_lossy());
-    let out = shell_quote(&out.to_string_lossy());
+    let admin = shell_quote_path(&out.join(ADMIN));
+    let out = shell_quote_path(out);
     let mut parts = Vec::new();
 
     // How to install and start the new nodes.
     if let Some(Machine { name, .. }) = new.first() {
-        let copies = new.iter().map(|node| format!("  scp -r {out}/{} {}:", node.name, node.url_host()));
+        let copies =
+            new.iter().map(|node| format!("  scp -r {out}/{} {}:", node.name, shell_quote(&node.url_host())));
         parts.extend([
             "The directories are ready. Copy each to its machine:".to_owned(),
             copies.collect::<Vec<_>>().join("\n"),
@@ -438,7 +439,10 @@ fn membership_steps(plan: &ClusterRecord, new: &[&Machine], removed: &[usize]) -
     let context = shell_quote(&plan.name);
     let mut new = new.iter();
     let commands = removed.iter().map(|id| match new.next() {
-        Some(node) => format!("\n  kvorum member replace {id} {} --context {context}", plan.peer_addr(node)),
+        Some(node) => format!(
+            "\n  kvorum member replace {id} {} --context {context}",
+            shell_quote(&plan.peer_addr(node))
+        ),
         None => format!("\n  kvorum member remove {id} --context {context}"),
     });
     let commands: String = commands.collect();

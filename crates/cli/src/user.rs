@@ -8,7 +8,7 @@ use crate::args::{ClientArgs, Format, help};
 use crate::auth::ROOT;
 use crate::credential_args::NewPasswordArgs;
 use crate::failure::Failure;
-use crate::output::{Io, Object, shell_quote};
+use crate::output::{Io, Object, last_argument};
 use crate::role::{describe_keys, describe_permission, permission_json, print_names};
 
 pub(crate) const HELP: &str = help!(
@@ -223,10 +223,10 @@ async fn set_password(cluster: &Client, name: &str, password: &str, keep_old: bo
 }
 
 fn old_password_note(name: &str) -> String {
-    format!(
-        "two passwords are valid; drop the old one with `kvorum user passwd {} --drop-old`",
-        shell_quote(name)
-    )
+    let word = last_argument(name);
+    let arguments =
+        if name.starts_with('-') { format!("--drop-old {word}") } else { format!("{word} --drop-old") };
+    format!("two passwords are valid; drop the old one with `kvorum user passwd {arguments}`")
 }
 
 /// Prints a user's roles, followed by a note while the user has two passwords.

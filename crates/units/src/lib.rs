@@ -16,7 +16,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 pub use self::format::{format_elapsed, format_time, human_size, pluralize};
-pub use self::text::{escape_controls, shell_quote};
+pub use self::text::{escape_controls, shell_quote, shell_quote_path};
 
 /// Parses a duration in which every number has a unit. Returns `None` if `text` is no such duration.
 pub fn duration_with_unit(text: &str) -> Option<Duration> {

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use kvorum_archive::ArchiveError;
 use kvorum_core::error::StorageError;
+use kvorum_units::shell_quote;
 
 /// Why an archiving attempt failed.
 #[derive(Debug, thiserror::Error)]
@@ -16,7 +17,7 @@ pub(super) enum ArchiverError {
     Gap(&'static str),
     /// The target path may now refer to a different directory, without the archive.
     #[error(
-        "{target} no longer has the archive of cluster {cluster}: mount the share or disk that holds it. Only if the archive is gone for good, start a new one there, on this node's machine: kvorum backup confirm {cluster} --from {target} --new"
+        "{target} no longer has the archive of cluster {cluster}: mount the share or disk that holds it. Only if the archive is gone for good, start a new one there, on this node's machine: kvorum backup confirm {cluster} --from {from} --new", from = shell_quote(target)
     )]
     Moved {
         /// Cluster id.

@@ -11,6 +11,7 @@ use std::time::Instant;
 use kvorum_archive::{Archive, ArchiveError, Finding, Position, StoredObject};
 use kvorum_core::codec::Reader;
 use kvorum_core::error::StorageError;
+use kvorum_units::shell_quote;
 
 use super::error::ArchiverError;
 use super::log_reader::read;
@@ -238,7 +239,7 @@ impl Archiver {
             None
         } else {
             let own = timeline.cluster_id();
-            let target = self.state.options.redacted_target();
+            let target = shell_quote(&self.state.options.redacted_target());
             Some(format!(
                 "another cluster with the same id is also archived here, as {}: one runs on a copy of the other's data directory, or an older copy was put back; stop the copy or give it another target, then confirm the correct timeline. If it is this cluster: kvorum backup confirm {own} --from {target}",
                 others.join(", ")

@@ -7,6 +7,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use kvorum_core::NodeId;
+use kvorum_units::shell_quote;
 
 use super::state::ReadinessState;
 use crate::consensus::raft_status::RaftStatus;
@@ -143,10 +144,12 @@ fn address_mismatch_advice(membership: &StoredMembership, node: NodeId, advertis
     if known == advertised {
         return None;
     }
+    let addr = shell_quote(advertised);
+    let url = shell_quote(&format!("http://{advertised}"));
     Some(format!(
         "the membership lists this node at {known}, but it advertises {advertised}; unless both addresses \
          lead here, no peer can reach it: start it at {known}, or update the address with `kvorum member \
-         update {node} {advertised}` or `etcdctl member update {node:x} --peer-urls=http://{advertised}` \
+         update {node} {addr}` or `etcdctl member update {node:x} --peer-urls={url}` \
          if you have not already"
     ))
 }

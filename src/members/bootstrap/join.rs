@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use kvorum_core::NodeId;
+use kvorum_units::shell_quote;
 use serde::{Deserialize, Serialize};
 
 use super::Bootstrap;
@@ -33,7 +34,7 @@ pub struct JoinRequest {
 pub enum JoinRejected {
     /// The cluster has authentication enabled, and the new node has no credentials.
     #[error(
-        "the cluster of node {id} at {addr} requires authentication and has no cluster secret to authenticate a new node: start all nodes with the same --cluster-secret-file, or add this node as a user with the root role, with `kvorum member add {own_id} {own_addr} --promote`"
+        "the cluster of node {id} at {addr} requires authentication and has no cluster secret to authenticate a new node: start all nodes with the same --cluster-secret-file, or add this node as a user with the root role, with `kvorum member add {own_id} {word} --promote`", word = shell_quote(own_addr)
     )]
     Unauthenticated {
         /// The id of the contacted node.

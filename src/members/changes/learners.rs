@@ -10,6 +10,7 @@ use kvorum_api::ErrorCode;
 use kvorum_core::NodeId;
 use kvorum_core::command::{MemberAttributes, MemberChange};
 use kvorum_core::error::Error;
+use kvorum_units::shell_quote;
 use tokio::time::Instant;
 
 use super::Changes;
@@ -126,9 +127,10 @@ impl Changes {
         {
             return Ok(());
         }
-        let url = self.node.peer_url(advertised);
+        let addr = shell_quote(advertised);
+        let url = shell_quote(&self.node.peer_url(advertised));
         let message = format!(
-            "member {id} is listed at {listed} but runs at {advertised}, so a new member could not reach it; first run `kvorum member update {id} {advertised}` or `etcdctl member update {id:x} --peer-urls={url}`"
+            "member {id} is listed at {listed} but runs at {advertised}, so a new member could not reach it; first run `kvorum member update {id} {addr}` or `etcdctl member update {id:x} --peer-urls={url}`"
         );
         Err(Error::Conflict { code: ErrorCode::MemberAddressMismatch, message })
     }
@@ -191,8 +193,9 @@ fn is_member_at(membership: &StoredMembership, id: NodeId, addr: &str) -> Result
         // Suggest an id above all current ones, because a removed node may still be running with its old id.
         let free = taken.iter().max().map_or(1, |last| last.saturating_add(1));
         return Err(in_use(format!(
-            "node {id} is a member at {}; if it has moved, run `kvorum member update {id} {addr}` or `etcdctl member update {id:x} --peer-urls=URL`; a new node needs a new id and an empty data directory: {taken:?} are taken, {free} is free",
-            member.addr
+            "node {id} is a member at {}; if it has moved, run `kvorum member update {id} {}` or `etcdctl member update {id:x} --peer-urls=URL`; a new node needs a new id and an empty data directory: {taken:?} are taken, {free} is free",
+            member.addr,
+            shell_quote(addr)
         )));
     }
     match membership.nodes().find(|(_, member)| member.addr == addr) {

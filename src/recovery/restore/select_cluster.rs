@@ -12,8 +12,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use kvorum_archive::{Archive, Position, Target};
-use kvorum_units::format_time;
-use kvorum_units::pluralize;
+use kvorum_units::{format_time, pluralize, shell_quote, shell_quote_path};
 
 use super::spec::SourceSpec;
 use crate::recovery::error::{RecoveryError, source_error};
@@ -272,9 +271,9 @@ async fn ambiguity_error(all: &[Candidate], args: &SourceSpec, location: &str) -
     }
     // The cluster that ended first is usually the lost one.
     let id = all.first().map_or_default(Candidate::id);
-    let mut dry_run = format!("kvorum restore --from {location} --cluster {id} --dry-run");
+    let mut dry_run = format!("kvorum restore --from {} --cluster {id} --dry-run", shell_quote(location));
     if let Some(key_file) = &args.key_file {
-        let _ = write!(dry_run, " --key-file {}", key_file.display());
+        let _ = write!(dry_run, " --key-file {}", shell_quote_path(key_file));
     }
     let hint = format!(
         "repeat the command with --cluster ID; `{dry_run}` shows a cluster's contents without restoring it"

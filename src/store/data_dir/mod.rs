@@ -63,6 +63,7 @@ use std::path::{Path, PathBuf};
 use kvorum_config::locate_data_dir;
 use kvorum_core::NodeId;
 use kvorum_core::error::StorageError;
+use kvorum_units::shell_quote_path;
 use parking_lot::Mutex;
 
 pub use self::archive_location::ArchiveLocation;
@@ -133,7 +134,7 @@ pub enum DataDirError {
     },
     /// The process may not create files in the directory.
     #[error(
-        "user {uid} has no permission to write to {dir}; create the directory if needed, and run `chown -R {uid} {dir}` (for a container, on the directory that is mounted there)", dir = path.display()
+        "user {uid} has no permission to write to {dir}; create the directory if needed, and run `chown -R {uid} {dir}` (for a container, on the directory that is mounted there)", dir = shell_quote_path(path)
     )]
     NotWritable {
         /// The directory.
@@ -163,12 +164,12 @@ pub enum DataDirError {
     RestoreIncomplete(PathBuf),
     /// A recovery of the directory has not finished.
     #[error(
-        "recovery of data directory {dir} was interrupted; rerun `kvorum recover --data-dir {dir} --yes`", dir = .0.display()
+        "recovery of data directory {dir} was interrupted; rerun `kvorum recover --data-dir {dir} --yes`", dir = shell_quote_path(.0)
     )]
     RecoveryIncomplete(PathBuf),
     /// The node's cluster has been replaced.
     #[error(
-        "this node is fenced: {fence}. Its data is unchanged. To join the new cluster, move {dir} aside and start with an empty directory; to keep the old cluster instead, stop the new one and run `kvorum unfence --data-dir {dir}`", dir = path.display()
+        "this node is fenced: {fence}. Its data is unchanged. To join the new cluster, move {dir} aside and start with an empty directory; to keep the old cluster instead, stop the new one and run `kvorum unfence --data-dir {dir}`", dir = shell_quote_path(path)
     )]
     Fenced {
         /// The data directory.
@@ -238,7 +239,7 @@ pub enum WalDirError {
     },
     /// The node has run without `--wal-dir`.
     #[error(
-        "the Raft log is not in --wal-dir; remove the flag, or create that directory and run `mv {from} {to} && ln -s {to} {from}`", from = current.display(), to = wanted.display()
+        "the Raft log is not in --wal-dir; remove the flag, or create that directory and run `mv {from} {to} && ln -s {to} {from}`", from = shell_quote_path(current), to = shell_quote_path(wanted)
     )]
     NotMoved {
         /// Where the log is.

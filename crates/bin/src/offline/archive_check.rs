@@ -4,7 +4,7 @@ use kvorum::recovery::archive_check::{ArchiveComparison, LaterState, compare_arc
 use kvorum::recovery::{Plan, RecoveryError};
 use kvorum::store::data_dir::ArchiveLocation;
 use kvorum_config::{ArchiveConfig, ETCD_NODE_DIR, etcd_data_dir};
-use kvorum_units::{format_time, shell_quote};
+use kvorum_units::{format_time, shell_quote, shell_quote_path};
 
 use super::progress::with_progress;
 use super::runtime::block_on;
@@ -91,7 +91,7 @@ impl ArchiveFinding {
             return None;
         };
         let data = &plan.chosen().data;
-        let dir = shell_quote(&etcd_data_dir(data.root()).to_string_lossy());
+        let dir = shell_quote_path(etcd_data_dir(data.root()));
 
         let mut command = vec![format!(
             "kvorum restore --from {} --cluster {}",

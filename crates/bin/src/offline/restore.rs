@@ -11,7 +11,7 @@ use kvorum_backup_format::Header;
 use kvorum_cli::time_spec::parse_time;
 use kvorum_cli::{Format, OutputArgs};
 use kvorum_core::NodeId;
-use kvorum_units::{format_time, pluralize};
+use kvorum_units::{format_time, pluralize, shell_quote_path};
 use serde_json::{Value, json};
 
 use super::progress::with_progress;
@@ -344,7 +344,7 @@ pub(super) fn next_steps(
     was_etcd: bool,
 ) -> Vec<String> {
     let grpc = if was_etcd { ", and with grpc_addr for etcd's clients" } else { "" };
-    let dir = dir.display();
+    let token_file = shell_quote_path(&dir.join("operator-token"));
     let other = last_id.saturating_add(1);
     let mut lines = vec![
         String::new(),
@@ -366,7 +366,7 @@ pub(super) fn next_steps(
                 .to_owned(),
         );
         lines.push(format!(
-            "  sudo kvorum user passwd root --cacert /etc/kvorum/ca.crt --token-file {dir}/operator-token"
+            "  sudo kvorum user passwd root --cacert /etc/kvorum/ca.crt --token-file {token_file}"
         ));
     }
     lines

@@ -123,3 +123,20 @@ async fn tls_errors_name_the_missing_option() {
         }
     }
 }
+
+#[tokio::test]
+async fn suggested_commands_quote_their_paths() {
+    let dir = tempfile::Builder::new().prefix("My Files").tempdir().unwrap();
+    let (_, captured) = run(&dir, "--node kv1 --out OUT").await;
+    let out = captured.out();
+    let files = [
+        ("--cert-file ", "kv1.crt"),
+        ("--client-crl-file ", "ca.crl"),
+        ("export KVORUM_CACERT=", "ca.crt"),
+        ("-inkey ", "client.key"),
+        ("-out ", "client.p12"),
+    ];
+    for (option, file) in files {
+        assert!(out.contains(&format!("{option}'{}'", dir.path().join(file).display())), "{option}: {out}");
+    }
+}

@@ -16,7 +16,7 @@ use super::temporary_user::{delete_leftovers, is_temporary};
 use crate::auth::ROOT;
 use crate::etcd_permissions::effective;
 use crate::failure::Failure;
-use crate::output::{Io, pluralize};
+use crate::output::{Io, last_argument, pluralize};
 use crate::role::MONITORING;
 
 /// A summary of what was imported.
@@ -203,7 +203,7 @@ async fn import_users_and_roles(
 fn interrupted(error: Error, what: &str, name: &str) -> Failure {
     Failure::from(error)
         .with_context(&format!("the {what} {name} may be incomplete"))
-        .hint(format!("run `kvorum {what} delete {name}`, and then the whole import again"))
+        .hint(format!("run `kvorum {what} delete {}`, and then the whole import again", last_argument(name)))
 }
 
 fn parse_name(what: &str, name: &Bytes) -> Result<String, Failure> {

@@ -19,7 +19,7 @@ use tokio::process::{Child, Command};
 use super::plan::{NodePlan, Plan};
 use super::tls::Certificates;
 use crate::failure::Failure;
-use crate::output::shell_quote;
+use crate::output::shell_quote_path;
 use crate::signals::StopSignals;
 
 /// Time for a node to drain its requests and transfer leadership.
@@ -192,7 +192,7 @@ impl NodeProcesses {
 }
 
 fn shell_line(command: &std::process::Command, log: &Path) -> String {
-    let quoted = |word: &OsStr| shell_quote(&word.to_string_lossy());
+    let quoted = |word: &OsStr| shell_quote_path(Path::new(word));
     let words: Vec<_> =
         std::iter::once(command.get_program()).chain(command.get_args()).map(quoted).collect();
     let dir = std::env::current_dir().unwrap_or_else(|_| ".".into());

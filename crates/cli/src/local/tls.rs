@@ -18,7 +18,7 @@ const DAYS: u32 = 365;
 const CERT_DIR: &str = "certs";
 
 /// The options that make curl and etcdctl trust the nodes.
-pub(super) const OPTIONS: &str = " --cacert $KVORUM_CACERT";
+pub(super) const OPTIONS: &str = r#" --cacert "$KVORUM_CACERT""#;
 
 /// The certificate files of a local cluster.
 pub(super) struct Certificates {

@@ -19,7 +19,7 @@ use super::download::{invalid_snapshot, open_snapshot, receive};
 use super::endpoint::{OLD_CLUSTER, Side};
 use crate::atomic_file::{private, suffixed, temporary};
 use crate::failure::Failure;
-use crate::output::{Io, human_size, shell_quote};
+use crate::output::{Io, human_size, shell_quote_path};
 
 /// Number of changes between yield points, at which the command can be interrupted.
 const CHANGES_PER_YIELD: u64 = 10_000;
@@ -39,7 +39,7 @@ impl Saved {
     /// Describes the snapshot, and how to create a cluster from it.
     pub(super) fn text(&self) -> String {
         let Self { path, revision, bytes } = self;
-        let path = shell_quote(&path.to_string_lossy());
+        let path = shell_quote_path(path);
         format!(
             "{path}: revision {revision}, {}\n\
              It has no leases, so it is not a backup: only the cutover makes leased keys expire again.\n\
