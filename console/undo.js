@@ -48,6 +48,7 @@ addTexts('undo.', {
   forms: ['A revision, or a time in your time zone, such as', '修订号或本地时间，例如'],
   compare: ['Compare', '对比'],
   wrong: ['“{text}” is neither a revision nor a time.', '“{text}”既不是修订号，也不是时间。'],
+  months: ['“{text}” is ambiguous. Write {minutes} for minutes, or {days} for months.', '“{text}”有歧义。分钟请写 {minutes}，月份请写 {days}。'],
   order: ['From is later than To. Swap them.', '起始时间晚于结束时间，请对调。'],
   early: ['The history starts at {start}, so the comparison starts there. To undo, choose that point or a later one.', '历史始于{start}，因此从那里开始对比。若要撤销，请选择该时间点或更晚的时间点。'],
   between: ['From {from} to {to}', '从{from} 到{to}'],
@@ -191,6 +192,9 @@ function parseTime(text) {
 async function resolveRevision(text, signal) {
   // Revisions have up to 16 digits after a bump. They stay below 2^53, so a double holds them exactly.
   if (/^\d+$/.test(text) && Number.isSafeInteger(Number(text))) return Number(text);
+
+  const [, months] = /^(\d+) ?M(?: ago)?$/.exec(text) ?? [];
+  if (months) throw { message: t('undo.months', { text, minutes: `${months}m`, days: `${months * 30}d` }) };
 
   const at = parseTime(text);
   if (!(at >= 0)) throw { message: t('undo.wrong', { text }) };

@@ -122,6 +122,8 @@ mod tls;
 #[cfg(test)]
 mod tokens_and_limits;
 #[cfg(test)]
+mod typos;
+#[cfg(test)]
 mod undo;
 #[cfg(test)]
 mod update_address;

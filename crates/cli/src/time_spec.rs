@@ -52,11 +52,12 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
         };
     }
 
+    let relative = text.strip_suffix("ago").unwrap_or(text).trim();
+    kvorum_units::reject_ambiguous_unit(relative)?;
+
     let time = if text == "now" {
         Some(now_ms())
-    } else if let Some(span) =
-        kvorum_units::duration_with_unit(text.strip_suffix("ago").unwrap_or(text).trim())
-    {
+    } else if let Some(span) = kvorum_units::duration_with_unit(relative) {
         span.as_millis().try_into().ok().and_then(|ms| now_ms().checked_sub(ms))
     } else {
         parse_date_ms(text)
@@ -81,9 +82,12 @@ fn unknown_zone(text: &str) -> Option<&str> {
 pub fn parse_point_in_time(text: &str) -> Result<PointInTime, String> {
     let text = text.trim();
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
-        let to_error = |error: String| match unknown_zone(text) {
-            Some(_) => error,
-            None => format!("write a revision as a plain number, or {error} prefixed with @"),
+        let to_error = |error: String| {
+            if error.ends_with(FORMATS_HINT) {
+                format!("write a revision as a plain number, or {error} prefixed with @")
+            } else {
+                error
+            }
         };
         return parse_time(text).map(PointInTime::Time).map_err(to_error);
     }
@@ -177,6 +181,15 @@ mod tests {
             let before = now_ms();
             let ago = parse_time(text).unwrap() + seconds * 1_000;
             assert!((before..=now_ms()).contains(&ago), "{text}");
+        }
+    }
+
+    #[test]
+    fn relative_time_with_capital_m_is_rejected_with_both_meanings() {
+        let error = r#""10M" is ambiguous; write 10m for minutes, or 300d for months"#;
+        for text in ["10M", "10M ago", "10Mago"] {
+            assert_eq!(parse_time(text).unwrap_err(), error);
+            assert_eq!(parse_point_in_time(text).unwrap_err(), error);
         }
     }
 

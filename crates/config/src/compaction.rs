@@ -35,7 +35,13 @@ impl HistoryRetention {
                 None => Ok(Some(Self::DEFAULT)),
             };
         };
-        let (retention, requirement) = match mode.unwrap_or_default() {
+        let mode = mode.unwrap_or_default();
+        if mode == CompactionMode::Periodic {
+            kvorum_units::reject_ambiguous_unit(given)
+                .map_err(|error| ConfigError::value("auto_compaction_retention", "invalid", error))?;
+        }
+
+        let (retention, requirement) = match mode {
             CompactionMode::Periodic => (
                 kvorum_units::duration(given, HOUR).ok().map(|time| Self { time, ..Self::NONE }),
                 "must be a time such as 8h or 30m, a number of hours, or 0 for no compaction",

@@ -73,9 +73,12 @@ fn parse_jwt_options(options: &BTreeMap<&str, &str>) -> Result<Jwt, OptionsError
         Some(text) => kvorum_units::duration_with_unit(text)
             .filter(|ttl| (Duration::from_secs(1)..=MAX_TTL).contains(ttl))
             .ok_or_else(|| {
-                invalid(format!(
-                    "invalid ttl {text:?}; expected a duration from 1s to 8760h, such as 5m or 1h30m"
-                ))
+                invalid(match kvorum_units::reject_ambiguous_unit(text) {
+                    Ok(()) => format!(
+                        "invalid ttl {text:?}; expected a duration from 1s to 8760h, such as 5m or 1h30m"
+                    ),
+                    Err(error) => format!("invalid ttl: {error}"),
+                })
             })?,
     };
 

@@ -18,11 +18,43 @@ use std::time::Duration;
 pub use self::format::{format_elapsed, format_time, human_size, pluralize};
 pub use self::text::{escape_controls, shell_quote, shell_quote_path};
 
-/// Parses a duration in which every number has a unit. Returns `None` if `text` is no such duration.
+/// Parses a duration in which every number has a unit. Returns `None` if `text` is no such duration, for which
+/// [`reject_ambiguous_unit`] may have a better error than the caller.
 pub fn duration_with_unit(text: &str) -> Option<Duration> {
+    // Humantime reads this as a month. No other unit has a capital letter.
+    if text.contains('M') {
+        return None;
+    }
+
     // Whatever etcd and etcdctl accept must work too, and humantime rejects a few such forms, like `.5s`.
     let go = || u64::try_from(go_duration_nanos(text)?).ok().map(Duration::from_nanos);
     humantime::parse_duration(text).ok().or_else(go)
+}
+
+/// Rejects a duration with the unit `M`, which may mean minutes or months. Accepts any other text.
+///
+/// # Errors
+/// A message that spells out both meanings.
+pub fn reject_ambiguous_unit(text: &str) -> Result<(), String> {
+    let minutes = text.replace('M', "m");
+    let has_unit = text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M");
+    if !has_unit || duration_with_unit(&minutes).is_none() {
+        return Ok(());
+    }
+
+    let days: String = text
+        .split_inclusive('M')
+        .map(|part| months_as_days(part).unwrap_or_else(|| part.to_owned()))
+        .collect();
+    Err(format!("{text:?} is ambiguous; write {minutes} for minutes, or {days} for months"))
+}
+
+/// Rewrites the months at the end of `text` as 30 days each: `1h10M` becomes `1h300d`.
+fn months_as_days(text: &str) -> Option<String> {
+    let text = text.strip_suffix('M')?.trim_end();
+    let before = text.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
+    let months: f64 = text.strip_prefix(before)?.parse().ok()?;
+    Some(format!("{before}{:.0}d", months * 30.0))
 }
 
 /// Parses a duration of whole milliseconds that states its unit. Only zero needs none.
@@ -57,8 +89,9 @@ fn is_bare_number(text: &str) -> bool {
 /// Parses a duration. A bare number, which may have a fraction, is a multiple of `unit`.
 ///
 /// # Errors
-/// If `text` is malformed, negative or too large.
+/// If `text` is malformed, ambiguous, negative or too large.
 pub fn duration(text: &str, unit: Duration) -> Result<Duration, String> {
+    reject_ambiguous_unit(text)?;
     let parsed = if is_bare_number(text) {
         let scaled = |number: f64| Duration::try_from_secs_f64(number * unit.as_secs_f64()).ok();
         text.parse().ok().and_then(scaled)
@@ -211,6 +244,27 @@ mod tests {
         for text in ["", ".", "s", "-1", "-1s", "5m3", "1.2.3s", "1x", "inf", "99999999999999999999h"] {
             assert!(duration(text, SECOND).unwrap_err().contains(&format!("{text:?}")), "{text}");
         }
+    }
+
+    #[test]
+    fn capital_m_is_rejected_with_both_meanings() {
+        for (text, minutes, days) in [
+            ("10M", "10m", "300d"),
+            ("3 M", "3 m", "90d"),
+            ("4.1M", "4.1m", "123d"),
+            ("1h30M", "1h30m", "1h900d"),
+            ("2M 30s", "2m 30s", "60d 30s"),
+        ] {
+            let error = format!("{text:?} is ambiguous; write {minutes} for minutes, or {days} for months");
+            assert_eq!(duration(text, SECOND), Err(error.clone()));
+            assert_eq!(explicit_duration(text), Err(error.clone()));
+            assert_eq!(super::days::<u32>(text), Err(error));
+            assert_eq!(duration_with_unit(text), None);
+        }
+        for text in ["M", "10MS", "10Min", "10MiB", "9:30 PM"] {
+            assert!(duration(text, SECOND).unwrap_err().contains("is not a duration"), "{text}");
+        }
+        assert_eq!(seconds("1month"), Ok(2_630_016));
     }
 
     #[test]
