@@ -43,3 +43,16 @@ async fn duration_with_capital_m_is_rejected_in_every_source() {
     let file = r#"scrub_interval = "10M""#;
     assert_rejected(&run(&SERVE, &[("KVORUM_CONFIG", "kvorum.toml")], file).await, hint);
 }
+
+#[tokio::test]
+async fn variable_that_nearly_names_an_option_is_rejected() {
+    for args in [&SERVE[..], &["etcd", "check-takeover"]] {
+        let output = run(args, &[("KVORUM_ARCHIVE_URI", "archive")], "").await;
+        assert_rejected(&output, "KVORUM_ARCHIVE_URI is not an option; rename it to KVORUM_ARCHIVE_URL");
+        assert_eq!(output.status.code(), Some(2));
+    }
+
+    let others = ["KVORUM_PORT", "KVORUM_PEER_SERVICE_HOST", "KVORUM_0_PORT_2379_TCP_ADDR", "KVORUM_CACERT"];
+    let output = run(&SERVE, &others.map(|name| (name, "value")), "").await;
+    assert!(output.status.success(), "{output:?}");
+}

@@ -13,6 +13,7 @@ mod etcd_flags;
 mod logging;
 mod offline;
 mod tcp_gateway;
+mod variables;
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
@@ -213,7 +214,14 @@ fn run_as_etcd(options: Vec<OsString>) -> ExitCode {
     }
 
     let own = Own::parse_from(["kvorum"]).args;
-    let mut launch = match etcd_flags::read(options, std::env::vars_os(), &own) {
+    let action = etcd_flags::read(options, std::env::vars_os(), &own);
+    if !matches!(action, Ok(Action::Gateway(_) | Action::Print(_)))
+        && let Err(error) = variables::check(std::env::vars_os())
+    {
+        return fail(USAGE, &error);
+    }
+
+    let mut launch = match action {
         Ok(Action::Run(launch)) => *launch,
         Ok(Action::CheckTakeover(launch)) => {
             return check_takeover::check(&launch)
@@ -287,6 +295,10 @@ fn run_gateway(options: GatewayOptions) -> ExitCode {
 }
 
 fn serve(args: ServeArgs) -> ExitCode {
+    if let Err(error) = variables::check(std::env::vars_os()) {
+        return fail(USAGE, &error);
+    }
+
     if args.print_config {
         return match Config::print(args) {
             Ok(text) => print(&text),
