@@ -120,6 +120,15 @@ impl Upgrade {
     }
 }
 
+/// Returns `bytes` with etcd's spelling of the header names, if they are the response to a handshake. Hyper can only
+/// capitalize the start of each word. The length stays the same.
+pub(super) fn respell_handshake(bytes: &[u8]) -> Option<String> {
+    if !bytes.starts_with(b"HTTP/1.1 101 ") {
+        return None;
+    }
+    Some(str::from_utf8(bytes).ok()?.replace("\r\nSec-Websocket-", "\r\nSec-WebSocket-"))
+}
+
 /// Serves one RPC until it ends or the client disconnects.
 async fn serve(PendingUpgrade { rpc, upgrade }: PendingUpgrade, api: EtcdApi) {
     // The connection may already have failed.

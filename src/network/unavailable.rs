@@ -80,6 +80,7 @@ async fn serve_connection(stream: TcpStream, acceptor: Arc<Acceptor>, node: Arc<
     let has_cluster_secret = accepted.knows_secret;
     let service = service_fn(|request| respond(request, is_for_peers, has_cluster_secret, &node));
     let mut http = http1::Builder::new();
+    http.title_case_headers(true);
     // A client that has disconnected needs no response.
     let _ = http.keep_alive(false).serve_connection(TokioIo::new(accepted.stream), service).await;
 }
@@ -131,5 +132,29 @@ fn is_etcd_liveness(uri: &Uri) -> bool {
         "/livez" | "/livez/serializable_read" => true,
         "/health" => uri.query().unwrap_or_default().split('&').any(|pair| pair == "serializable=true"),
         _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn unavailable_node_spells_header_names_as_etcd_does() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        client.write_all(b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
+
+        let (stream, _) = listener.accept().await.unwrap();
+        let node = Unavailable::Starting { message: "starting".to_owned(), is_etcd_port: true };
+        Box::pin(serve_connection(stream, Arc::default(), Arc::new(node))).await;
+
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        for expected in ["HTTP/1.1 503 ", "\r\nContent-Length: ", "\r\nRetry-After: "] {
+            assert!(response.contains(expected), "{response}");
+        }
     }
 }

@@ -4,6 +4,7 @@ mod bitnami_volume;
 mod connection_limit;
 mod etcd_data;
 mod force;
+mod header_case;
 mod incomplete_restore;
 mod minority_copy;
 mod relative_dir;

@@ -362,7 +362,7 @@ impl Acceptor {
 
     /// Sends `advice` as a plaintext HTTP/1.1 400 response.
     async fn send_bad_request(&self, stream: &mut impl Socket, advice: &str) {
-        let port = self.port_info.map_or_default(|info| format!("{}: {info}\r\n", PortInfo::HEADER));
+        let port = self.port_info.map_or_default(|info| format!("X-Kvorum-Port: {info}\r\n"));
         // The caller may be a node without certificates, for which the advice is correct, or a client on the
         // wrong port.
         let wrong = if self.clients.is_none() { self.port_info } else { None };
@@ -371,7 +371,7 @@ impl Acceptor {
 
         let length = advice.len() + port_hint.len() + 1;
         let response = format!(
-            "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\ncontent-length: {length}\r\n{port}connection: close\r\n\r\n{advice}{port_hint}\n"
+            "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: {length}\r\n{port}Connection: close\r\n\r\n{advice}{port_hint}\n"
         );
         // The remote end may already have closed the connection.
         let _ = stream.write_all(response.as_bytes()).await;

@@ -551,6 +551,7 @@ async fn plaintext_http1_client_gets_readable_error() {
         accepted.is_none() && response.starts_with("HTTP/1.1 400 ") && response.contains("https://"),
         "{response}"
     );
+    assert!(response.contains("\r\nContent-Length: "), "{response}");
     let (accepted, response) = server.accept_one(send(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")).await;
     assert!(accepted.is_none() && response.is_empty(), "{response}");
     assert_eq!(server.failures.counts(), [(HandshakeError::PlainText, 2)]);

@@ -13,10 +13,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::TryFutureExt as _;
 use http_body_util::BodyExt as _;
-use hyper::Version;
 use hyper::body::{Body as HttpBody, Incoming};
 use hyper::header::{CONNECTION, HeaderMap, HeaderValue};
 use hyper::service::service_fn;
+use hyper::{StatusCode, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use kvorum_config::KeepAlive;
@@ -44,7 +44,7 @@ use crate::admission::connections::{
 };
 use crate::admission::sockets;
 use crate::etcd_api::health::Probe;
-use crate::etcd_api::websocket::Upgrade;
+use crate::etcd_api::websocket::{Upgrade, respell_handshake};
 use crate::etcd_api::{EtcdApi, ResponseFuture, UnknownPath, is_grpc};
 
 /// Length of the HTTP/2 connection preface.
@@ -266,6 +266,8 @@ fn builder(options: &ServerOptions, streams: StreamExecutor) -> Builder<StreamEx
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(MAX_HEADER_BYTES)
+        // Some clients have only ever met etcd, and compare header names exactly.
+        .title_case_headers(true)
         // Queue the frames of a body. Otherwise they are copied into a buffer that never shrinks.
         .writev(true);
     builder
@@ -485,7 +487,7 @@ impl RequestHandler {
             conn_state: Arc::clone(conn_state),
             connection: Connection::default(),
             streams: StreamExecutor::new(conn_state),
-            counts: Arc::new(Counts { received: AtomicUsize::new(0), headers_budget: AtomicUsize::new(0) }),
+            counts: Arc::new(Counts::default()),
             upgrade: Upgrade::default(),
             port_info: options.acceptor.port_info(),
             only_probes: options.only_probes,
@@ -586,6 +588,9 @@ impl RequestHandler {
             return api.probe(&request);
         }
         if let Some(response) = self.upgrade.handshake(&mut request, api) {
+            self.counts
+                .is_upgraded
+                .store(response.status() == StatusCode::SWITCHING_PROTOCOLS, Ordering::Relaxed);
             return api.respond(&request, response);
         }
         if is_exclusive {
@@ -603,11 +608,14 @@ fn header_sizes(headers: &HeaderMap) -> impl Iterator<Item = usize> {
 }
 
 /// Counters shared between a connection and its socket.
+#[derive(Default)]
 struct Counts {
     /// Bytes received, counted only until the preface is complete.
     received: AtomicUsize,
     /// Number of `HEADERS` frames that may still be read in this poll.
     headers_budget: AtomicUsize,
+    /// Whether a WebSocket handshake has been accepted.
+    is_upgraded: AtomicBool,
 }
 
 /// A socket that counts the bytes it transfers.
@@ -724,6 +732,12 @@ impl AsyncWrite for CountingSocket {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        if self.counts.is_upgraded.load(Ordering::Relaxed)
+            && let Some(response) = slices.first().and_then(|first| respell_handshake(first))
+        {
+            return self.poll_write(context, response.as_bytes());
+        }
+
         let written = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
         self.count_sent(&written, context);
         written

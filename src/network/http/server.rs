@@ -411,7 +411,7 @@ where
     let pending = checked.map(|extra_headers| (extra_headers, app.call(request)));
 
     Either::Left(async move {
-        let response = match pending {
+        let mut response = match pending {
             Ok((extra_headers, pending)) => {
                 let mut response = Response::from(pending.await?);
                 extra_headers.apply(&mut response);
@@ -419,6 +419,9 @@ where
             }
             Err(rejection) => rejection,
         };
+
+        // Spell header names as etcd does, for clients that compare them exactly.
+        response.head_mut().set_camel_case_headers(true);
         Ok(response.map_body(|_, body| ResponseBody::new(body, connection)))
     })
 }
