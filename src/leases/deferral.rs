@@ -14,6 +14,7 @@ use kvorum_core::NodeId;
 use kvorum_core::auth::{Principal, Request};
 use kvorum_core::command::{Command, Proposal, Write};
 use kvorum_core::error::Error;
+use kvorum_core::metrics::Counter;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
@@ -49,6 +50,7 @@ pub(crate) struct Deferral {
 struct Inner {
     consensus: Arc<Consensus>,
     deferred: DeferredRenewals,
+    renewed: Counter,
     renewal_queue: RoundQueue<Proposal, Option<Renewed>>,
     /// Has a permit for each byte of [`MAX_ROUND_BYTES`].
     round_bytes: Semaphore,
@@ -61,6 +63,7 @@ impl Deferral {
         let inner = Inner {
             consensus: Arc::clone(consensus),
             deferred: DeferredRenewals::default(),
+            renewed: Counter::default(),
             renewal_queue: RoundQueue::new(runtime),
             round_bytes: Semaphore::new(MAX_ROUND_BYTES),
             ttl_queue: RoundQueue::new(runtime),
@@ -71,6 +74,11 @@ impl Deferral {
     /// Returns the renewals that this node has deferred as the leader.
     pub(super) fn deferred(&self) -> &DeferredRenewals {
         &self.inner.deferred
+    }
+
+    /// Returns the number of renewals that this node has acknowledged as the leader without logging them.
+    pub(crate) fn renewed(&self) -> u64 {
+        self.inner.renewed.get()
     }
 
     /// Renews all of `ids` for `principal`. Returns `None` if they must be logged, although some may be renewed already.
@@ -166,7 +174,9 @@ impl Deferral {
         // Read the revision first, so that the leases are known to have been alive at it.
         let revision = node.revision();
         let ttls = ids.iter().map(|id| self.inner.deferred.defer(self.leases(), *id));
-        Some(Renewed { revision, ttls: ttls.collect::<Option<_>>()? })
+        let ttls = ttls.collect::<Option<_>>()?;
+        self.inner.renewed.add(ids.len());
+        Some(Renewed { revision, ttls })
     }
 
     /// Returns the remaining TTL in seconds that the leader knows for the lease `id`, if it may exceed the one in this

@@ -7,7 +7,7 @@ use kvorum_core::NodeId;
 use kvorum_core::auth::Principal;
 use kvorum_core::keyspace::{KeyRange, RangeRequest};
 use kvorum_core::metrics::MetricSet;
-use kvorum_mvcc::{ResponseBudget, ScanBudget, Store};
+use kvorum_mvcc::{OpCounts, ResponseBudget, ScanBudget, Store};
 use openraft::ServerState;
 use serde_json::{Value, json};
 
@@ -26,6 +26,8 @@ pub struct EtcdMetrics {
     pub pending_writes: usize,
     /// Number of valid writes that were not executed or whose outcome is unknown.
     pub failed_writes: u64,
+    /// Number of successful lease renewals that this node has executed as the leader, through whichever member.
+    pub leader_renewals: u64,
     /// Size of the state in bytes, including garbage. Like etcd's database size, it excludes the Raft log.
     pub total_bytes: u64,
     /// The part of that which is not garbage, and counts against a backend quota.
@@ -108,14 +110,21 @@ impl Service {
         // Unflushed data is in use, but not on disk yet.
         let total_bytes = store.disk_bytes().max(used_bytes);
         let disk_limit = max_size(total_bytes, space.usage().free, space.reserve());
+        let logged_renewals = self.node.state_machine.counters().logged_renewals.load(Ordering::Relaxed);
         EtcdMetrics {
             is_learner: self.consensus.is_learner(),
             pending_writes: self.consensus.backlog.len(),
             failed_writes: self.stats.write_failures.server_errors(),
+            leader_renewals: logged_renewals + self.leases.deferral.renewed(),
             total_bytes,
             used_bytes,
             max_bytes: quota.map_or(disk_limit, |(_, limit)| limit.min(disk_limit)),
         }
+    }
+
+    /// Returns the counts of the operations that this node has applied, if `visibility` includes them.
+    pub fn op_counts(&self, visibility: &MetricsVisibility) -> Option<OpCounts> {
+        self.shows_data_metrics(visibility).then(|| *self.node.state_machine.counters().ops.lock())
     }
 
     /// Returns whether `visibility` includes [`DATA_METRICS`] and the key count. etcd shows them to anyone, so the scrapers
@@ -320,7 +329,7 @@ impl Service {
             "Transactions with more than one operation",
             work.txns as u64 + reads.txns.get(),
         );
-        out.counter("leases_granted", "Leases granted", work.grants as u64);
+        out.counter("leases_granted", "Leases granted", work.grants.count());
 
         let store = self.node.state_machine.mvcc();
         let removed = "Old versions and tombstones removed by compaction";

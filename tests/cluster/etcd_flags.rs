@@ -6,6 +6,7 @@ mod etcd_data;
 mod force;
 mod header_case;
 mod incomplete_restore;
+mod lease_metrics;
 mod minority_copy;
 mod relative_dir;
 mod root_password;

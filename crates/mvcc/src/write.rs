@@ -22,6 +22,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use kvorum_core::error::StorageError;
 use kvorum_core::keyspace::KeyRange;
+use kvorum_core::metrics::TtlBuckets;
 
 use self::change_log::ChangeLog;
 use self::idempotency::IdempotencyDelta;
@@ -76,18 +77,21 @@ pub struct OpCounts {
     pub ranges: usize,
     /// Transactions that executed more than one operation.
     pub txns: usize,
-    /// Lease grants.
-    pub grants: usize,
+    /// Lease grants, by TTL.
+    pub grants: TtlBuckets,
+    /// Leases that were revoked or have expired.
+    pub revocations: usize,
 }
 
 impl OpCounts {
     /// Adds another batch's counts.
-    pub fn add(&mut self, Self { puts, deletes, ranges, txns, grants }: Self) {
+    pub fn add(&mut self, Self { puts, deletes, ranges, txns, grants, revocations }: Self) {
         self.puts += puts;
         self.deletes += deletes;
         self.ranges += ranges;
         self.txns += txns;
-        self.grants += grants;
+        self.grants.merge(&grants);
+        self.revocations += revocations;
     }
 }
 

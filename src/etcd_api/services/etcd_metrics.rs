@@ -80,6 +80,20 @@ pub(super) async fn collect_metrics(service: &Service, visibility: &MetricsVisib
     let failed = "Valid writes that were not executed or whose outcome is unknown";
     out.counter("etcd_server_proposals_failed", failed, etcd_metrics.failed_writes);
 
+    out.counter(
+        "etcd_debugging_lease_renewed",
+        "Leases renewed by this member as leader",
+        etcd_metrics.leader_renewals,
+    );
+    if let Some(counts) = service.op_counts(visibility) {
+        out.counter("etcd_debugging_lease_revoked", "Leases revoked or expired", counts.revocations as u64);
+        out.ttl_histogram(
+            "etcd_debugging_lease_ttl_total",
+            "TTLs of granted leases in seconds",
+            counts.grants,
+        );
+    }
+
     for name in ["etcd_mvcc_db_total_size_in_bytes", "etcd_debugging_mvcc_db_total_size_in_bytes"] {
         out.gauge(name, "Size of the state in bytes, including garbage", etcd_metrics.total_bytes);
     }

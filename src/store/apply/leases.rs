@@ -48,7 +48,7 @@ pub(super) fn grant(
     if let Some(rejection) = session.add_lease(lease)? {
         return Ok(OutcomeResult::Rejected(rejection));
     }
-    session.op_counts().grants += 1;
+    session.op_counts().grants.observe(lease.ttl.unsigned_abs());
     Ok(OutcomeResult::LeaseGranted { id, ttl: lease.ttl })
 }
 
@@ -133,6 +133,7 @@ impl Revoker {
         session.delete_lease_keys(plan)?;
         if is_complete {
             session.remove_lease(lease);
+            session.op_counts().revocations += 1;
             return Ok(Revocation::Complete);
         }
         if !lease.ending {

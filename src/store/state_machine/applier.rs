@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _};
 use kvorum_core::auth::AuthStore;
-use kvorum_core::command::Outcomes;
+use kvorum_core::command::{OutcomeResult, Outcomes};
 use kvorum_core::error::StorageError;
 use kvorum_core::memory_budget::{MemoryBudget, UNCOUNTED_RESPONSE_BYTES};
 use kvorum_core::mutants::Mutant;
@@ -378,9 +378,20 @@ impl StateMachineStore {
             "a write is readable before it is acknowledged (I1)"
         );
         for (responder, outcome) in responses {
+            self.count_renewals(&outcome);
             responder.send(outcome);
         }
         Ok(())
+    }
+
+    /// Counts the successful renewals in the `outcomes` of an entry that this node has proposed.
+    fn count_renewals(&self, outcomes: &Outcomes) {
+        for outcome in &outcomes.0 {
+            if let OutcomeResult::LeasesRenewed { ttls } = &outcome.result {
+                let renewed = ttls.iter().filter(|ttl| **ttl > 0).count();
+                self.shared.counters.logged_renewals.fetch_add(renewed as u64, Ordering::Relaxed);
+            }
+        }
     }
 
     /// Writes `session` to the store, and makes `auth_store` the current one.

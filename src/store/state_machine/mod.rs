@@ -71,6 +71,8 @@ pub struct ApplyCounters {
     pub snapshot_syncs: Histogram,
     /// Operation counts over all batches.
     pub ops: Mutex<OpCounts>,
+    /// Successful lease renewals that this node has logged as the leader.
+    pub logged_renewals: AtomicU64,
 }
 
 /// A node's state machine. Clones share it.

@@ -16,11 +16,13 @@ use super::{base64, channel, enable_auth, fast_auth_cluster, log_in};
 const KEYSPACE_METRICS: [&str; 5] =
     ["revision", "compacted_revision", "keys_estimate", "leases", "store_puts_total"];
 /// Metrics on the etcd port that reveal information about the keyspace.
-const ETCD_KEYSPACE_METRICS: [&str; 6] = [
+const ETCD_KEYSPACE_METRICS: [&str; 8] = [
     "etcd_debugging_mvcc_keys_total",
     "etcd_debugging_mvcc_current_revision",
     "etcd_debugging_mvcc_db_compaction_keys_total",
     "etcd_debugging_lease_granted_total",
+    "etcd_debugging_lease_revoked_total",
+    "etcd_debugging_lease_ttl_total_count",
     "etcd_mvcc_put_total",
     "etcd_mvcc_delete_total",
 ];

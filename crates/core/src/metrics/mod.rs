@@ -7,6 +7,7 @@
 mod counter;
 mod histogram;
 mod process;
+mod ttl_buckets;
 
 use std::fmt;
 
@@ -20,6 +21,7 @@ use prometheus_client::registry::Registry;
 pub use counter::Counter;
 pub use histogram::{Buckets, Histogram};
 pub use process::resident_bytes;
+pub use ttl_buckets::TtlBuckets;
 
 /// A metrics exposition format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,6 +85,7 @@ enum Value {
     Gauge(i64),
     Timestamp(f64),
     Durations(Buckets),
+    Ttls(TtlBuckets),
 }
 
 impl Value {
@@ -90,7 +93,7 @@ impl Value {
         match self {
             Self::Counter(_) | Self::Seconds(_) => MetricType::Counter,
             Self::Gauge(_) | Self::Timestamp(_) => MetricType::Gauge,
-            Self::Durations(_) => MetricType::Histogram,
+            Self::Durations(_) | Self::Ttls(_) => MetricType::Histogram,
         }
     }
 }
@@ -171,6 +174,11 @@ impl MetricSet {
             help,
             buckets.into_iter().map(|(labels, buckets)| (labels, Value::Durations(buckets))),
         );
+    }
+
+    /// Adds a histogram of lease TTLs, in seconds.
+    pub fn ttl_histogram(&mut self, name: &str, help: &'static str, buckets: TtlBuckets) {
+        self.add(name, help, std::iter::once((Labels::new(), Value::Ttls(buckets))));
     }
 
     /// Adds a process gauge. Its name gets only the standard prefix `process_`, which generic dashboards
@@ -268,6 +276,12 @@ impl Collector for MetricSet {
                     Value::Timestamp(value) => ConstGauge::new(*value).encode(encoder)?,
                     Value::Durations(buckets) => encoder.encode_histogram::<NoLabelSet>(
                         buckets.sum().as_secs_f64(),
+                        buckets.count(),
+                        &buckets.in_seconds(),
+                        None,
+                    )?,
+                    Value::Ttls(buckets) => encoder.encode_histogram::<NoLabelSet>(
+                        buckets.sum(),
                         buckets.count(),
                         &buckets.in_seconds(),
                         None,
