@@ -8,6 +8,7 @@ mod renewal_process;
 mod renewals;
 mod undo;
 
+use kvorum_config::ByteSize;
 use serde_json::{Value, json};
 
 use self::renewal_process::RenewalProcess;
@@ -107,6 +108,21 @@ async fn migration_rejects_unrelated_target_and_copies_full_history_to_empty_one
     let new_cli = Cli::new(&new);
     assert_eq!(new_cli.ok(&["get", "k-a"]).await, "last");
     assert_eq!(new_cli.ok(&["get", "k-a", "--revision", "2"]).await, "0");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn migration_names_the_limit_that_a_large_transaction_exceeds() {
+    let old = with_grpc().bootstrap(1).await;
+    let put = |key| json!({ "put": { "key": key, "value": "v".repeat(1 << 20) } });
+    let operations = ["k-a", "k-b", "k-c"].map(put);
+    old.http.post(old.addr(1), "/v1/txn", &json!({ "then": operations })).await.ok();
+    let limited = with_grpc().options(|options| options.max_request_bytes = Some(ByteSize(2 << 20)));
+    let new = limited.second_cluster().bootstrap(1).await;
+
+    let (from, to) = (etcd_addr(&old).await, etcd_addr(&new).await);
+    let output = Cli::new(&old).output(&["migrate", "--from", &from, "--to", &to, "--cutover"], b"").await;
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert!(error.contains("increase --max-request-bytes on the new cluster"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -469,8 +469,24 @@ impl Side {
             return Failure::new(Exit::Unavailable, ErrorCode::Unavailable, message).hint(hint);
         }
         let failure = Failure::failed(MIGRATION, message);
+        if let Some(hint) = self.limit_hint(status) {
+            return failure.hint(hint);
+        }
         let is_compacted = status.code() == Code::OutOfRange && status.message().ends_with("been compacted");
         if is_compacted { failure.hint(RESTART_HINT) } else { failure }
+    }
+
+    /// Names the option to increase, if `status` rejects a request for its size.
+    pub(super) fn limit_hint(&self, status: &Status) -> Option<String> {
+        // etcd checks the size itself, unless its gRPC library has rejected a much larger message first.
+        // Other messages can quote a key.
+        let limits = [
+            ("etcdserver: request is too large", "--max-request-bytes"),
+            ("grpc: received message larger than max", "--max-request-bytes"),
+            ("etcdserver: too many operations", "--max-txn-ops"),
+        ];
+        let (_, option) = limits.into_iter().find(|(message, _)| status.message().starts_with(message))?;
+        Some(format!("increase {option} on {}", self.name))
     }
 }
 
@@ -538,10 +554,27 @@ mod tests {
             let status = Status::resource_exhausted(format!("etcdserver: the quota of {key:?} is 1 byte"));
             (side.is_retryable(&status), format!("{:?}", side.failure(&status)).replace(key, "KEY"))
         };
-        for key in ["/too many requests", "/authentication failed", "/compacted"] {
+        for key in ["/too many requests", "/authentication failed", "/compacted", "/request is too large"] {
             assert_eq!(outcome(key), outcome("/plain"));
         }
         assert!(side.is_retryable(&Status::resource_exhausted("etcdserver: too many requests")));
+    }
+
+    #[tokio::test]
+    async fn failure_of_a_large_request_names_the_limit() {
+        let login = Login { credentials: Credentials::Anonymous, is_for_kvorum: false, hint: "" };
+        let side = Side::new("the cluster", &["a:1".to_owned()], None, login).unwrap();
+        for (status, option) in [
+            (Status::invalid_argument("etcdserver: request is too large"), "--max-request-bytes"),
+            (
+                Status::resource_exhausted("grpc: received message larger than max (3000008 vs. 2097152)"),
+                "--max-request-bytes",
+            ),
+            (Status::invalid_argument("etcdserver: too many operations in txn request"), "--max-txn-ops"),
+        ] {
+            let failure = format!("{:?}", side.failure(&status));
+            assert!(failure.contains(&format!("increase {option} on the cluster")), "{failure}");
+        }
     }
 
     /// Starts a server that implements no method. Returns its address, and the path and token of each request.

@@ -482,7 +482,10 @@ impl Run<'_> {
         self.enter(Phase::GrantLeases);
         let grant_began = Instant::now();
         let granted = leases::grant(new, &leases, last.revision).await;
-        granted.map_err(|status| new.failure(&status).hint(RESTART_HINT))?;
+        granted.map_err(|status| match new.limit_hint(&status) {
+            Some(hint) => new.failure(&status).hint(format!("{hint}, and {RESTART_HINT}")),
+            None => new.failure(&status).hint(RESTART_HINT),
+        })?;
 
         // No run can resume from here, and the new cluster may well be usable, so the operator must choose.
         self.freeze.make_permanent();

@@ -265,14 +265,7 @@ fn diverged(revision: i64, difference: &str) -> Failure {
 
 /// Builds the failure for a `revision` that the new cluster rejected.
 fn replay_failure(new: &Side, revision: i64, status: &Status) -> Failure {
-    let failure = new.failure(status).with_context(&format!("while replaying revision {revision}"));
-    let message = status.message();
-    // Other messages can quote a key.
-    if message.starts_with("etcdserver: too many operations") || message == "etcdserver: request is too large"
-    {
-        return failure.hint("increase --max-txn-ops or --max-request-bytes on the new cluster");
-    }
-    failure
+    new.failure(status).with_context(&format!("while replaying revision {revision}"))
 }
 
 /// Builds an idempotent transaction that replays `revision`.
