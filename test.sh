@@ -32,7 +32,7 @@
 #     torture     five minutes of fault injection (two fixed seeds, one random), and two minutes of bit flips
 #     random      the unit tests and the simulation, with random seeds; and the tests of timing
 #     limits      the most expensive log entry of each command, in 256 MiB of memory and on a nearly full disk;
-#                 the memory of idle connections, and of a node at its connection limit
+#                 the memory of malformed requests, of idle connections, and of a node at its connection limit
 #     size [GB]   the benchmark of a store 15 times its memory, by default of 1 GB; needs a memory cgroup
 #     etcd        the whole etcd suite, with etcd's clients; further arguments go to tests/etcd/run.sh
 #     monitoring  Prometheus scrapes a cluster and evaluates the alerts and the dashboard
@@ -479,6 +479,7 @@ random() {
 limits() {
     SHOW_WARNINGS=1 long_step 'limits' with_parts tests/worst_cases.py "$BINARY"
     long_step 'limits: connections' with_parts tests/connection_memory.py "$BINARY"
+    long_step 'limits: requests' with_parts tests/request_memory.py "$BINARY"
 }
 
 size() {

@@ -22,7 +22,7 @@ use utoipa::ToSchema;
 
 use super::error::{ErrorResponse, HttpError};
 use super::http::query::CONSISTENCY;
-use super::http::request::{HttpRequestContext, RequestPermit};
+use super::http::request::{HttpRequestContext, MAX_NAME_BODY_BYTES, RequestPermit};
 use super::http::streaming_body;
 use super::v1::stamps::RetryHeaders;
 use crate::service::{Caller, Consistency};
@@ -104,8 +104,8 @@ pub(super) async fn write(mut ctx: HttpRequestContext) -> Result<HttpResponse, H
     ctx.query(&[])?;
 
     let mut permit = ctx.admit().await?;
-    let write: BaseWrite =
-        ctx.json(&mut permit, r#"{"Put":{"key":"k","value":"v"}} or {"Del":{"key":"k"}}"#).await?;
+    let expected = r#"{"Put":{"key":"k","value":"v"}} or {"Del":{"key":"k"}}"#;
+    let write: BaseWrite = ctx.json_within(&mut permit, expected, usize::MAX).await?;
 
     let mut command = Command::from(write);
     command.idempotency = ctx.idempotency()?;
@@ -135,7 +135,7 @@ pub(super) fn done() -> HttpResponse {
 pub(super) async fn read(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     let consistency = ctx.query(&[CONSISTENCY])?.consistency(Consistency::Local)?;
     let mut permit = ctx.admit().await?;
-    let key: String = ctx.json(&mut permit, "\"k\"").await?;
+    let key: String = ctx.json_within(&mut permit, "\"k\"", MAX_NAME_BODY_BYTES).await?;
     ctx.check_key("key", key.as_bytes())?;
 
     // The response is built first, and its memory reserved once its size is known.

@@ -118,7 +118,7 @@ pub trait Message: Sized + Serialize + DeserializeOwned {
     fn decode(encoding: Encoding, input: Bytes) -> Result<Self, WireError> {
         match encoding {
             Encoding::Binary => Ok(read_versioned(input, "peer message", WIRE_VERSION, Self::read)?),
-            Encoding::Json => Ok(serde_json::from_slice(&input)?),
+            Encoding::Json => Ok(kvorum_json::from_slice(&input)?),
         }
     }
 }

@@ -52,6 +52,8 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a handshake request. Unauthenticated clients can send one, and must not exhaust the peers'
 /// memory budget.
 const MAX_HANDSHAKE_BYTES: usize = 16 << 10;
+/// Maximum size of a request without entries, writes or files. It fits any membership change that a client can send.
+const MAX_CONTROL_BYTES: usize = 128 << 10;
 
 /// An incoming peer request, as provided by the transport.
 pub trait PeerRequest {
@@ -148,7 +150,9 @@ impl Service {
 
         // All other requests are read in full. Raft's RPCs respond in the request's encoding; the rest return early
         // with their own content type.
-        let body = read(inbound, &mut rpc, MAX_FRAME_BYTES).await?;
+        let may_be_large = matches!(path, "/append" | "/forward" | OFFER_PATH);
+        let max_bytes = if may_be_large { MAX_FRAME_BYTES } else { MAX_CONTROL_BYTES };
+        let body = read(inbound, &mut rpc, max_bytes).await?;
         let response = match path {
             "/append" if rpc.header(HEADER_CONFIRM).is_some() => {
                 inbound.confirm(sender, encoding, body).await?
@@ -269,7 +273,7 @@ async fn read(inbound: &Inbound, rpc: &mut impl PeerRequest, max_bytes: usize) -
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
-    serde_json::from_slice(body).map_err(|error| Error::Invalid(error.to_string()))
+    kvorum_json::from_slice(body).map_err(|error| Error::Invalid(error.to_string()))
 }
 
 impl From<PeerRejection> for Error {

@@ -61,18 +61,23 @@ pub(super) fn check_range(request: &RangeRequest) -> Result<(), Error> {
 pub(super) fn check_txn(txn: &Txn, limits: &Limits) -> Result<(), Error> {
     check_operations(txn, limits, 0, 1)?;
 
-    // A flat transaction has three lists.
-    let count = txn.total_ops();
-    let limit = MAX_TOTAL_OPS.max(3 * limits.max_txn_ops);
-    if count > limit {
-        return Err(Error::TooManyOperations { count, limit });
-    }
+    check_total_ops(txn.total_ops(), limits)?;
     if !txn.is_read_only() {
         check_bounds(txn)?;
     }
 
     write_set(&txn.success)?;
     write_set(&txn.failure)?;
+    Ok(())
+}
+
+/// Validates the number of compares and operations at all depths of a transaction.
+pub(super) fn check_total_ops(count: usize, limits: &Limits) -> Result<(), Error> {
+    // A flat transaction has three lists.
+    let limit = MAX_TOTAL_OPS.max(3 * limits.max_txn_ops);
+    if count > limit {
+        return Err(Error::TooManyOperations { count, limit });
+    }
     Ok(())
 }
 
@@ -128,7 +133,7 @@ fn check_operations(txn: &Txn, limits: &Limits, outer_ops: usize, depth: usize) 
         return Err(Error::TooManyOperations { count, limit });
     }
     if depth > MAX_TXN_DEPTH {
-        return Err(Error::Invalid(format!("transactions are nested more than {MAX_TXN_DEPTH} levels deep")));
+        return Err(Error::txn_too_deep());
     }
 
     for compare in &txn.compares {

@@ -96,6 +96,8 @@ mod recover;
 #[cfg(test)]
 mod replace;
 #[cfg(test)]
+mod request_limits;
+#[cfg(test)]
 mod restore;
 #[cfg(test)]
 mod retired_leases;

@@ -15,6 +15,7 @@ use kvorum_rocksdb_manifest::ManifestError;
 use crate::NodeId;
 use crate::auth::{AuthError, Denial};
 use crate::codec::DecodeError;
+use crate::command::MAX_TXN_DEPTH;
 use crate::overload_limit::LimitKind;
 
 /// A failure of this node's own storage. It stops the node, unless it is corruption that the node can
@@ -489,6 +490,11 @@ pub fn whole_seconds(retry_after: Duration) -> u64 {
 }
 
 impl Error {
+    /// Returns the error for a transaction that is nested too deeply.
+    pub fn txn_too_deep() -> Self {
+        Self::Invalid(format!("transactions are nested more than {MAX_TXN_DEPTH} levels deep"))
+    }
+
     /// Returns [`Self::Unavailable`] with the default retry delay.
     pub fn unavailable(reason: impl Into<String>) -> Self {
         Self::Unavailable { reason: reason.into(), retry_after: RETRY_AFTER, has_no_cluster: false }

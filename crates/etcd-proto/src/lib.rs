@@ -27,7 +27,7 @@ pub use inflate::{inflated, take_gzip};
 pub use methods::{METHODS, MalformedRequest, Method, method, method_at};
 pub use offload::{LARGE_BYTES, Large, offload};
 pub use transcoder::JsonEncodeError;
-pub use txn_size::operations_in_txn;
+pub use txn_size::TxnSize;
 
 #[expect(missing_docs, clippy::all, clippy::pedantic, clippy::allow_attributes, reason = "generated")]
 mod generated {

@@ -2,11 +2,17 @@
 //! protobuf.
 
 use bytes::Bytes;
+use kvorum_json::Terse;
 use prost::Message;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
 use crate::transcoder::{self, JsonEncodeError, Schema};
+
+/// Maximum size of a request without values. It fits two keys of the maximum length, and as much again for names.
+const MAX_SMALL_REQUEST_BYTES: usize = 256 << 10;
+/// Maximum size of a request about members, whose lists grow when decoded. It fits the most and longest URLs twice.
+const MAX_MEMBER_REQUEST_BYTES: usize = 32 << 10;
 
 /// A method of a service.
 #[derive(Debug)]
@@ -32,6 +38,18 @@ pub struct Method {
 }
 
 impl Method {
+    /// Returns the maximum size of a request as protobuf, or `None` if it carries values, whose limit is configured.
+    pub fn max_request_bytes(&self) -> Option<usize> {
+        match self.path {
+            "/etcdserverpb.KV/Put"
+            | "/etcdserverpb.KV/Txn"
+            | "/v3electionpb.Election/Campaign"
+            | "/v3electionpb.Election/Proclaim" => None,
+            path if path.starts_with("/etcdserverpb.Cluster/") => Some(MAX_MEMBER_REQUEST_BYTES),
+            _ => Some(MAX_SMALL_REQUEST_BYTES),
+        }
+    }
+
     /// Converts one protobuf response to JSON: field names as defined, 64-bit integers as strings, bytes as
     /// Base64, enums by name, and default values omitted.
     ///
@@ -59,9 +77,9 @@ pub enum MalformedRequest {
 }
 
 impl MalformedRequest {
-    fn from_serde(error: serde_path_to_error::Error<serde_json::Error>) -> Self {
+    fn from_serde(error: serde_path_to_error::Error<Terse<serde_json::Error>>) -> Self {
         let field = error.path().to_string();
-        let error = error.into_inner();
+        let Terse(error) = error.into_inner();
         if error.is_syntax() || error.is_eof() || field == "." {
             return Self::Json(error);
         }
@@ -85,8 +103,10 @@ pub fn method_at(http_path: &str) -> Option<&'static Method> {
 }
 
 fn request<M: Message + DeserializeOwned>(json: &[u8]) -> Result<Bytes, MalformedRequest> {
+    kvorum_json::check_names(json)?;
     let mut reader = serde_json::Deserializer::from_slice(json);
-    let message: M = serde_path_to_error::deserialize(&mut reader).map_err(MalformedRequest::from_serde)?;
+    let message: M =
+        serde_path_to_error::deserialize(Terse(&mut reader)).map_err(MalformedRequest::from_serde)?;
     reader.end()?;
     Ok(message.encode_to_vec().into())
 }

@@ -13,26 +13,41 @@ const FAILURE: u32 = 3;
 /// Field number of a nested transaction in `RequestOp`.
 const REQUEST_TXN: u32 = 4;
 
-/// Counts the compares and operations in an encoded `TxnRequest`, including nested ones. Malformed bytes are
-/// not counted, because they will not be decoded either.
-pub fn operations_in_txn(message: &[u8]) -> usize {
-    let mut count = 0;
-    let mut txns = vec![message];
-    while let Some(txn) = txns.pop() {
+/// What an encoded `TxnRequest` holds at all depths.
+#[derive(Debug, Default)]
+pub struct TxnSize {
+    /// The number of compares and operations.
+    pub operations: usize,
+    /// The number of nested transactions.
+    pub nested: usize,
+}
+
+impl TxnSize {
+    /// Measures `message`. Malformed bytes are not counted, because they will not be decoded either. Returns `None` if
+    /// it has more than `max_depth` levels of transactions.
+    pub fn of(message: &[u8], max_depth: usize) -> Option<Self> {
+        let mut size = Self::default();
+        size.add(message, max_depth)?;
+        Some(size)
+    }
+
+    fn add(&mut self, txn: &[u8], max_depth: usize) -> Option<()> {
+        let inner_depth = max_depth.checked_sub(1)?;
         for (field, content) in messages(txn) {
             match field {
-                COMPARE => count += 1,
+                COMPARE => self.operations += 1,
                 SUCCESS | FAILURE => {
-                    count += 1;
-                    txns.extend(
-                        messages(content).filter(|(field, _)| *field == REQUEST_TXN).map(|(_, txn)| txn),
-                    );
+                    self.operations += 1;
+                    for (_, nested) in messages(content).filter(|(field, _)| *field == REQUEST_TXN) {
+                        self.nested += 1;
+                        self.add(nested, inner_depth)?;
+                    }
                 }
                 _ => {}
             }
         }
+        Some(())
     }
-    count
 }
 
 /// Iterates over the length-delimited fields of a message, stopping at the first malformed one.
@@ -62,6 +77,10 @@ mod tests {
     use crate::etcdserverpb::request_op::Request;
     use crate::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 
+    fn operations_in_txn(message: &[u8]) -> usize {
+        TxnSize::of(message, 2).unwrap().operations
+    }
+
     fn op(request: Request) -> RequestOp {
         RequestOp { request: Some(request) }
     }
@@ -79,6 +98,8 @@ mod tests {
             failure: vec![RequestOp::default(), op(Request::RequestTxn(inner))],
         };
         assert_eq!(operations_in_txn(&txn.encode_to_vec()), 6 + 2 * 3);
+        assert_eq!(TxnSize::of(&txn.encode_to_vec(), 2).unwrap().nested, 2);
+        assert!(TxnSize::of(&txn.encode_to_vec(), 1).is_none());
         assert_eq!(operations_in_txn(&[]), 0);
         // Empty operations, in their shortest encoding.
         assert_eq!(operations_in_txn(&[0x12, 0].repeat(1_000)), 1_000);

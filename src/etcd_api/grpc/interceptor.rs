@@ -301,11 +301,12 @@ impl Interceptor {
         // A single message is read in full, within its limits, before the service sees it.
         let shared = Arc::clone(&self.shared);
         let prepayment = self.prepayment(caller, bytes, upload.preauth_permit().is_some());
+        let own_limit = method(name).and_then(Method::max_request_bytes).unwrap_or(usize::MAX);
         let limits = MessageLimits {
             gate,
             upload,
             prepayment,
-            max_bytes: shared.max_message_bytes,
+            max_bytes: shared.max_message_bytes.min(own_limit),
             is_gzip,
             is_txn: name == TXN,
         };

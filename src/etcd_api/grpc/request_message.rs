@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt as _, Full};
+use kvorum_core::command::MAX_TXN_DEPTH;
+use kvorum_core::error::Error;
 use kvorum_etcd_proto::framing::{PREFIX_BYTES, Prefix, too_large};
 use kvorum_etcd_proto::gateway::TimeoutBody;
-use kvorum_etcd_proto::{inflated, operations_in_txn};
+use kvorum_etcd_proto::{TxnSize, inflated};
 use tonic::Status;
 use tonic::body::Body;
 
@@ -83,8 +85,11 @@ pub(super) async fn read_message(body: Body, limits: MessageLimits) -> Result<By
     }
     if is_txn {
         debug_assert!(PREFIX_BYTES <= message.len());
-        let operations = operations_in_txn(message.get(PREFIX_BYTES..).unwrap_or_default());
-        if !bytes.grow(operations.saturating_mul(OPERATION_OVERHEAD_BYTES)) {
+        let size = TxnSize::of(message.get(PREFIX_BYTES..).unwrap_or_default(), MAX_TXN_DEPTH);
+        let TxnSize { operations, nested } = size.ok_or_else(Error::txn_too_deep)?;
+
+        // The shortest list of a nested transaction has room for several operations.
+        if !bytes.grow((operations + 2 * nested).saturating_mul(OPERATION_OVERHEAD_BYTES)) {
             return Err(bytes.reject(operations));
         }
     }

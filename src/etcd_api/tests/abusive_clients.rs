@@ -76,7 +76,7 @@ async fn header_size_is_limited() {
 #[tokio::test]
 async fn oversized_requests_are_rejected() {
     let fixture = Fixture::new();
-    let max = max_message_bytes(MAX_REQUEST_BYTES);
+    let max = 256 << 10;
     let mut locks = LockClient::new(fixture.channel().await);
     let fits = LockRequest { name: vec![b'a'; max - 100].into(), lease: 0 };
     assert_eq!(locks.lock(fits).await.unwrap().into_inner().key.len(), max - 100);

@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use kvorum_json::Terse;
 use serde::de::DeserializeOwned;
 use serde_path_to_error::Segment;
 
@@ -61,10 +62,11 @@ pub(in crate::network) fn locate<T: DeserializeOwned>(
     json: &[u8],
     error: &serde_json::Error,
 ) -> Option<String> {
-    if !error.is_data() {
+    if !error.is_data() || kvorum_json::check_names(json).is_err() {
         return None;
     }
-    let reparsed = serde_path_to_error::deserialize::<_, T>(&mut serde_json::Deserializer::from_slice(json));
+    let mut reader = serde_json::Deserializer::from_slice(json);
+    let reparsed = serde_path_to_error::deserialize::<_, T>(Terse(&mut reader));
     // For a duplicate field, the tracked path ends at the enclosing object.
     let message = error.to_string();
     let duplicate = message.strip_prefix("duplicate field `").and_then(|rest| rest.split('`').next());
@@ -81,23 +83,6 @@ pub(in crate::network) fn locate<T: DeserializeOwned>(
         }
     }
     if path.is_empty() { None } else { Some(truncate_front(path)) }
-}
-
-/// Counts the objects and arrays in `json`, which need not be well-formed. The count bounds the number of
-/// values that it deserializes into; arrays count because serde also accepts them for structs.
-pub(in crate::network) fn count_objects(json: &[u8]) -> usize {
-    let mut count = 0;
-    let mut in_string = false;
-    let mut bytes = json.iter();
-    while let Some(byte) = bytes.next() {
-        match byte {
-            b'"' => in_string = !in_string,
-            b'\\' if in_string => _ = bytes.next(),
-            b'{' | b'[' if !in_string => count += 1,
-            _ => {}
-        }
-    }
-    count
 }
 
 fn truncate_front(path: String) -> String {
@@ -158,7 +143,7 @@ mod tests {
         let path = error_path(&deep).unwrap();
         assert!(path.starts_with('…') && path.ends_with("a[1].a[1].n"), "{path}");
         assert_eq!(path.chars().count(), MAX_PATH_CHARS + 1);
-        let long = format!(r#"{{"{}":1}}"#, "x".repeat(100_000));
+        let long = format!(r#"{{"{}":1}}"#, "x".repeat(1_000));
         assert_eq!(error_path(&long), Some("x".repeat(MAX_NAME_CHARS)));
     }
 
@@ -171,16 +156,9 @@ mod tests {
         assert_eq!(root.invalid("is wrong").to_string(), "the body is wrong");
     }
 
-    #[test]
-    fn count_objects_ignores_string_contents() {
-        assert_eq!(count_objects(br#"{"a{":["{\"{[",{},{"b":{}}]}"#), 5);
-        assert_eq!(count_objects(b"[null,[],[[]]]"), 4);
-    }
-
     proptest! {
         #[test]
         fn arbitrary_input_never_panics(json in any::<Vec<u8>>()) {
-            count_objects(&json);
             if let Err(error) = serde_json::from_slice::<Tree>(&json) {
                 locate::<Tree>(&json, &error);
             }

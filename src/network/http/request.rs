@@ -18,11 +18,12 @@ use actix_web::http::header;
 use bytes::{Bytes, BytesMut};
 use futures_util::Stream;
 use kvorum_api::ErrorCode;
-use kvorum_config::ConsoleMode;
+use kvorum_config::{ConsoleMode, KEY_BYTES_CEILING};
 use kvorum_core::auth::Request;
 use kvorum_core::command::Idempotency;
 use kvorum_core::error::Error;
 use kvorum_core::memory_budget::{JSON_PERCENT, Reservation};
+use kvorum_json::Outline;
 use serde::de::DeserializeOwned;
 
 use super::connection::Connection;
@@ -38,6 +39,12 @@ use crate::service::{Caller, Connectivity, Credentials, MetricsVisibility, Servi
 
 /// The body timeout restarts after every this many bytes.
 const BODY_PROGRESS_BYTES: usize = 64 << 10;
+
+/// Maximum size of a body that holds only numbers and the addresses of members.
+const MAX_SMALL_BODY_BYTES: usize = 64 << 10;
+
+/// Maximum size of a body that holds one key, or credentials. It fits the longest key with every byte escaped to six.
+pub(in crate::network) const MAX_NAME_BODY_BYTES: usize = 8 * KEY_BYTES_CEILING;
 
 /// The header in which a client sends its timeout, in milliseconds.
 const TIMEOUT_HEADER: &str = "x-kvorum-timeout-ms";
@@ -314,7 +321,7 @@ impl HttpRequestContext {
         Ok(self.caller.with_idempotency(self.idempotency()?))
     }
 
-    /// Reads the body and parses it as JSON.
+    /// Reads a body without keys, values or names of users, and parses it as JSON.
     ///
     /// The content type is ignored, so that a bare `curl -d` works.
     pub(in crate::network) async fn json<T: DeserializeOwned + Send + 'static>(
@@ -322,30 +329,40 @@ impl HttpRequestContext {
         permit: &mut RequestPermit,
         expected: &'static str,
     ) -> Result<T, HttpError> {
-        let body = self.json_body(permit).await?;
+        self.json_within(permit, expected, MAX_SMALL_BODY_BYTES).await
+    }
+
+    /// Like [`Self::json`], for a body of up to `max_bytes`. `max_request_bytes` applies too.
+    pub(in crate::network) async fn json_within<T: DeserializeOwned + Send + 'static>(
+        &mut self,
+        permit: &mut RequestPermit,
+        expected: &'static str,
+        max_bytes: usize,
+    ) -> Result<T, HttpError> {
+        let body = self.json_body(permit, max_bytes).await?;
         offload(body.len(), move || read_json(&body, expected)).await
     }
 
-    /// Like [`Self::json`], for a body of many small objects. Reserves `object_bytes` for each, because a
-    /// parsed object is many times larger than its two braces.
+    /// Like [`Self::json`], for a body of values in many small objects. Unless `check` rejects its outline, reserves
+    /// `object_bytes` for each, because a parsed object is many times larger than its two braces.
     pub(in crate::network) async fn json_of_objects<T: DeserializeOwned + Send + 'static>(
         &mut self,
         permit: &mut RequestPermit,
         expected: &'static str,
         object_bytes: usize,
+        check: fn(&Caller, &Outline) -> Result<(), Error>,
     ) -> Result<T, HttpError> {
-        let body = self.json_body(permit).await?;
-        self.reserve(permit, json_path::count_objects(&body).saturating_mul(object_bytes))?;
+        let body = self.json_body(permit, usize::MAX).await?;
+        let outline = Outline::of(&body);
+        check(&self.caller, &outline)?;
+        self.reserve(permit, outline.containers.saturating_mul(object_bytes))?;
         offload(body.len(), move || read_json(&body, expected)).await
     }
 
-    async fn json_body(&mut self, permit: &mut RequestPermit) -> Result<Bytes, HttpError> {
-        let limit = BodyLimit {
-            what: "request body",
-            bytes: self.caller.limits().max_request_bytes,
-            option: "max_request_bytes",
-        };
-        self.body(permit, limit).await
+    async fn json_body(&mut self, permit: &mut RequestPermit, max_bytes: usize) -> Result<Bytes, HttpError> {
+        let configured = self.caller.limits().max_request_bytes;
+        let option = if configured <= max_bytes { "max_request_bytes" } else { "not configurable" };
+        self.body(permit, BodyLimit { what: "request body", bytes: configured.min(max_bytes), option }).await
     }
 
     /// Reads the body, and adds its size to the reservation of `permit`.
@@ -481,7 +498,7 @@ fn parse_timeout(given: &header::HeaderValue) -> Result<Duration, HttpError> {
 }
 
 fn read_json<T: DeserializeOwned>(body: &[u8], expected: &str) -> Result<T, HttpError> {
-    serde_json::from_slice(body).map_err(|error| {
+    kvorum_json::from_slice(body).map_err(|error| {
         let path = json_path::locate::<T>(body, &error).map_or_default(|path| format!("{path}: "));
         let error: String = error.to_string().chars().take(256).collect();
         HttpError::invalid(format!("the body must be JSON such as {expected}: {path}{error}"))

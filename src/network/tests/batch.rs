@@ -162,7 +162,7 @@ fn parsed_objects_count_against_memory_budget() {
     let small = format!(r#"{{"then":[{}{{}}]}}"#, r#"{"txn":{}},"#.repeat(20_000));
     t.request("POST", "/v1/txn", &small).error(429, "overloaded");
     let lists = format!(r#"{{"then":[{}{{}}]}}"#, "[null,null,null,[]],".repeat(20_000));
-    t.request("POST", "/v1/txn", &lists).error(429, "overloaded");
+    t.request("POST", "/v1/txn", &lists).error(400, "too_many_operations");
     t.request("POST", "/v1/batch", &puts(10_000)).error(429, "overloaded");
     assert_eq!(t.request("POST", "/v1/batch", &puts(500)).status, 200);
     let braces = "{[".repeat(50_000);

@@ -129,7 +129,7 @@ pub(in crate::network) async fn batch(mut ctx: HttpRequestContext) -> Result<Htt
     }
 
     let mut permit = ctx.admit().await?;
-    let body: BatchBody = ctx.json_of_objects(&mut permit, EXPECTED, size_of::<Op>()).await?;
+    let body: BatchBody = ctx.json_of_objects(&mut permit, EXPECTED, size_of::<Op>(), |_, _| Ok(())).await?;
 
     // Validate all operations before any is executed, and split them into transactions.
     let limits = ctx.caller().limits().clone();

@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 use super::auth::user_name;
 use super::stamps::RetryHeaders;
 use crate::network::error::{ErrorResponse, HttpError};
-use crate::network::http::request::HttpRequestContext;
+use crate::network::http::request::{HttpRequestContext, MAX_NAME_BODY_BYTES};
 
 /// Log out.
 ///
@@ -71,7 +71,7 @@ pub(in crate::network) async fn rotate_password(
     ctx.query(&[])?;
     let mut permit = ctx.admit().await?;
     let RotationBody { user, password } =
-        ctx.json(&mut permit, r#"{"user":"NAME","password":"NEW"}"#).await?;
+        ctx.json_within(&mut permit, r#"{"user":"NAME","password":"NEW"}"#, MAX_NAME_BODY_BYTES).await?;
     ctx.caller().rotate_password(user, password).await?;
     Ok(HttpResponse::Ok().json(RotationResponse { has_old_password: true }))
 }

@@ -9,6 +9,7 @@ use kvorum_api::{CompareOperator, SortTarget};
 use kvorum_core::command::{Compare, MAX_TXN_DEPTH, Op, OpOutcome, Relation, Target, Txn, TxnOutcome};
 use kvorum_core::error::Error;
 use kvorum_core::keyspace::{RangeRequest, RevisionBounds, Sort, SortBy};
+use kvorum_json::Outline;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -20,7 +21,7 @@ use crate::network::http::json_path::JsonPath;
 use crate::network::http::query::CONSISTENCY;
 use crate::network::http::request::HttpRequestContext;
 use crate::network::http::streaming_body::{self, MeteredJson};
-use crate::service::Consistency;
+use crate::service::{Caller, Consistency};
 
 const EXPECTED: &str = r#"{"then":[{"put":{"key":"k","value":"v"}}]}"#;
 
@@ -319,7 +320,8 @@ pub(in crate::network) async fn txn(mut ctx: HttpRequestContext) -> Result<HttpR
     let idempotency = ctx.idempotency()?;
 
     let mut permit = ctx.admit().await?;
-    let body: TxnBody = ctx.json_of_objects(&mut permit, EXPECTED, size_of::<Op>()).await?;
+    let body: TxnBody =
+        ctx.json_of_objects(&mut permit, EXPECTED, size_of::<CompareBody>(), check_outline).await?;
     let txn = body.into_txn(&JsonPath::Root, 1)?;
     let (revision, outcome) = ctx.caller().txn(txn.clone(), idempotency, consistency).await?;
 
@@ -339,6 +341,11 @@ pub(in crate::network) async fn txn(mut ctx: HttpRequestContext) -> Result<HttpR
     let response =
         streaming_body::try_respond_json(&ctx, permit, &mut HttpResponse::Ok(), source, write).await;
     Ok(response.ok_or_else(|| if is_read_only { ctx.caller().memory_error() } else { unavailable })?)
+}
+
+/// Rejects a transaction that is not worth parsing.
+fn check_outline(caller: &Caller, outline: &Outline) -> Result<(), Error> {
+    caller.check_txn_size(outline.items)
 }
 
 /// Returns whether the shape of `outcome` matches the operations of `txn`.

@@ -19,7 +19,7 @@ use kvorum_mvcc::{ResponseBudget, ScanBudget, Store};
 use super::Caller;
 use super::reads::item_bytes;
 use crate::consensus::consistency::Consistency;
-use crate::service::validate::{check_range, check_txn};
+use crate::service::validate::{check_range, check_total_ops, check_txn};
 use crate::store::MAX_RESPONSE_BYTES;
 
 /// Maximum number of point reads in a transaction that runs inline.
@@ -28,6 +28,14 @@ const MAX_POINT_READS: usize = 16;
 const RECLAIM_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Caller {
+    /// Checks the number of compares and operations at all depths of a transaction that is not yet decoded.
+    ///
+    /// # Errors
+    /// [`Error::TooManyOperations`] if no transaction may have as many.
+    pub fn check_txn_size(&self, operations: usize) -> Result<(), Error> {
+        check_total_ops(operations, self.limits())
+    }
+
     /// Executes a transaction at a single revision. A read-only transaction is served at the given
     /// `consistency`, and its reservation also covers its encoding as JSON. Returns the store revision and the
     /// outcome.

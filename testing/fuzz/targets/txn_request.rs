@@ -6,10 +6,10 @@
 #![no_main]
 
 use bytes::Bytes;
-use kvorum_core::command::{Command, Op, Txn, Write};
+use kvorum_core::command::{Command, MAX_TXN_DEPTH, Op, Txn, Write};
 use kvorum_core::error::Error;
 use kvorum_core::keyspace::KeyRange;
-use kvorum_etcd_proto::{etcdserverpb as pb, operations_in_txn};
+use kvorum_etcd_proto::{TxnSize, etcdserverpb as pb};
 use kvorum_fuzz::config::Limits;
 use kvorum_fuzz::etcd_api::services;
 use kvorum_fuzz::service::check_txn;
@@ -20,7 +20,7 @@ use prost::Message;
 const LIMITS: Limits = Limits { max_key_bytes: 16, max_value_bytes: 64, max_txn_ops: 32 };
 
 fuzz_target!(|data: &[u8]| {
-    let counted = operations_in_txn(data);
+    let Some(TxnSize { operations: counted, .. }) = TxnSize::of(data, MAX_TXN_DEPTH) else { return };
     let Ok(request) = pb::TxnRequest::decode(data) else { return };
     // If a field is sent twice, decoding may keep only the last, so the count is an upper bound.
     assert!(count_operations(&request) <= counted, "{counted} of {request:?}");

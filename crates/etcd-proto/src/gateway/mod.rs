@@ -237,11 +237,24 @@ where
         Err(_) => response::too_large(),
     })?;
     let bytes = bytes.to_bytes();
+
+    // Checked only now, because a client that is still sending would not see the error. Base64, escapes and white
+    // space make JSON longer than protobuf.
+    if method.max_request_bytes().is_some_and(|max| bytes.len() > 4 * max) {
+        return Err(response::too_large());
+    }
     if bytes.trim_ascii().is_empty() {
         return Ok(Bytes::new());
     }
     let to_protobuf = method.to_protobuf;
-    offload(bytes.len(), move || to_protobuf(&bytes)).await?.map_err(|error| malformed(&error))
+    let message =
+        offload(bytes.len(), move || to_protobuf(&bytes)).await?.map_err(|error| malformed(&error))?;
+
+    // The service's own error would become a 429, which invites a retry.
+    if method.max_request_bytes().is_some_and(|max| message.len() > max) {
+        return Err(response::too_large());
+    }
+    Ok(message)
 }
 
 /// Returns the next piece of the response to a unary RPC.
