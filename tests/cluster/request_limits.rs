@@ -4,6 +4,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::cluster_client::ClusterClient;
+use kvorum_etcd_proto::etcdserverpb::kv_client::KvClient;
+use kvorum_etcd_proto::etcdserverpb::request_op::Request;
 use serde_json::json;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
@@ -39,4 +41,34 @@ async fn request_without_values_has_a_small_limit_that_fits_the_longest_keys() {
     http.post(addr, "/v3/kv/deleterange", &range).await.ok();
     http.post(addr, "/v3/auth/role/add", &json!({"name": role})).await.ok();
     http.post(addr, "/v3/auth/role/grant", &json!({"name": role, "perm": range})).await.ok();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn txn_that_is_too_deep_gets_the_same_error_at_any_depth() {
+    const MESSAGE: &str = "transactions are nested more than 32 levels deep";
+    let cluster = with_grpc().bootstrap(1).await;
+
+    for (path, level, innermost) in [
+        ("/v1/txn", r#"{"then":[{"txn":"#, r#"{"then":[{"get":{"key":"k"}}]}"#),
+        ("/v3/kv/txn", r#"{"success":[{"request_txn":"#, r#"{"success":[{"request_range":{"key":"aw=="}}]}"#),
+    ] {
+        for depth in [32, 33, 60, 200_000] {
+            let body = level.repeat(depth - 1) + innermost + &"}]}".repeat(depth - 1);
+            let response = cluster.http.call("POST", cluster.addr(1), path, &[], body).await;
+            let outcome = (response.status, response.text().contains(MESSAGE));
+            assert_eq!(outcome, if depth == 32 { (200, false) } else { (400, true) }, "{path}, {depth}");
+        }
+    }
+
+    let mut keys = KvClient::new(channel(&cluster).await);
+    for depth in [33, 60, 200] {
+        let mut txn = pb::TxnRequest::default();
+        for _ in 1..depth {
+            let success = vec![pb::RequestOp { request: Some(Request::RequestTxn(txn)) }];
+            txn = pb::TxnRequest { success, ..Default::default() };
+        }
+        let rejection = keys.txn(txn).await.unwrap_err();
+        assert_eq!(rejection.code(), Code::InvalidArgument, "{depth}");
+        assert_eq!(rejection.message(), format!("etcdserver: {MESSAGE}"));
+    }
 }

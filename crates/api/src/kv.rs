@@ -8,6 +8,14 @@ pub const MIGRATION_LEASE: i64 = 0x6d69_6772_6174;
 /// TTL of [`MIGRATION_LEASE`] in seconds: 100 years.
 pub const MIGRATION_LEASE_TTL: i64 = 100 * 365 * 24 * 3_600;
 
+/// Maximum nesting depth of transactions.
+pub const MAX_TXN_DEPTH: usize = 32;
+/// Maximum nesting depth of a transaction as JSON. Each level is an object, a list and an operation, and the innermost
+/// operation holds an object.
+pub const MAX_TXN_JSON_DEPTH: usize = 3 * MAX_TXN_DEPTH + 1;
+/// The error message for a transaction that exceeds [`MAX_TXN_DEPTH`].
+pub const TXN_TOO_DEEP: &str = "transactions are nested more than 32 levels deep";
+
 /// Result of a put.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

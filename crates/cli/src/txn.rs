@@ -10,7 +10,9 @@ use std::path::PathBuf;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
+use kvorum_api::MAX_TXN_JSON_DEPTH;
 use kvorum_client::{OperationResult, TxnOptions};
+use kvorum_json::Outline;
 use serde_json::Value;
 
 use crate::args::{ClientArgs, ConsistencyArg, Format, help, read_document};
@@ -77,7 +79,7 @@ pub(crate) async fn txn(args: TxnArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         Some(path) => {
             let document = read_document(path, io)?;
             // Only check the syntax; the cluster validates the content.
-            let sent = serde_json::from_slice(&document).map_err(|error| {
+            let sent = parse_document(&document).map_err(|error| {
                 Failure::new(Exit::Usage, "input", format!("the transaction is not valid JSON: {error}"))
             })?;
             if !args.yes && deletes_everything(&sent) {
@@ -111,6 +113,15 @@ pub(crate) async fn txn(args: TxnArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         )?;
     }
     if response.succeeded { Ok(()) } else { Err(Failure::Quiet(Exit::ConditionFailed)) }
+}
+
+/// Parses a document, unless it is nested so deeply that the cluster will reject it, with a clearer error than the
+/// parser's.
+fn parse_document(document: &[u8]) -> serde_json::Result<Value> {
+    if Outline::of(document).depth > MAX_TXN_JSON_DEPTH {
+        return Ok(Value::Null);
+    }
+    serde_json::from_slice(document)
 }
 
 /// Returns the number of deleted keys, and whether any key was put.

@@ -9,13 +9,12 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use kvorum_api::ErrorCode;
+use kvorum_api::{ErrorCode, TXN_TOO_DEEP};
 use kvorum_rocksdb_manifest::ManifestError;
 
 use crate::NodeId;
 use crate::auth::{AuthError, Denial};
 use crate::codec::DecodeError;
-use crate::command::MAX_TXN_DEPTH;
 use crate::overload_limit::LimitKind;
 
 /// A failure of this node's own storage. It stops the node, unless it is corruption that the node can
@@ -492,7 +491,7 @@ pub fn whole_seconds(retry_after: Duration) -> u64 {
 impl Error {
     /// Returns the error for a transaction that is nested too deeply.
     pub fn txn_too_deep() -> Self {
-        Self::Invalid(format!("transactions are nested more than {MAX_TXN_DEPTH} levels deep"))
+        Self::Invalid(TXN_TOO_DEEP.to_owned())
     }
 
     /// Returns [`Self::Unavailable`] with the default retry delay.

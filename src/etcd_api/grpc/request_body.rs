@@ -12,10 +12,12 @@ use bytes::Bytes;
 use futures_util::stream;
 use http_body_util::{BodyExt as _, Either, StreamBody};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
+use kvorum_api::MAX_TXN_JSON_DEPTH;
 use kvorum_core::grpc_status::too_many_requests;
 use kvorum_core::memory_budget::{FlowKey, MemoryBudget, Reservation};
 use kvorum_core::overload_limit::LimitKind;
 use kvorum_etcd_proto::gateway::BodyRejection;
+use kvorum_json::Outline;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tonic::Status;
@@ -344,14 +346,14 @@ impl Meter for UploadMeter {
 #[derive(Debug)]
 pub(in crate::etcd_api) struct RequestMeter {
     bytes: Option<RequestBytes>,
-    operations: usize,
+    outline: Outline,
 }
 
 impl RequestMeter {
     /// Meters a JSON body, unless `bytes` is `None`. Every object and array is counted as a potential
     /// operation.
     pub(in crate::etcd_api) fn json<B>(body: B, bytes: Option<RequestBytes>) -> Metered<Pin<Box<B>>, Self> {
-        Metered { body: Box::pin(body), meter: Self { bytes, operations: 0 } }
+        Metered { body: Box::pin(body), meter: Self { bytes, outline: Outline::default() } }
     }
 }
 
@@ -360,10 +362,18 @@ impl Meter for RequestMeter {
 
     fn count(&mut self, data: &[u8]) -> Result<(), StdError> {
         let Some(bytes) = &self.bytes else { return Ok(()) };
-        let operations = data.iter().filter(|byte| matches!(byte, b'{' | b'[')).count();
-        self.operations += operations;
+        let before = self.outline.containers;
+        self.outline.feed(data);
+
+        // The gateway rejects a transaction that is too deep without parsing it, and says why.
+        let is_too_deep = self.outline.depth > MAX_TXN_JSON_DEPTH;
+        let operations = if is_too_deep { 0 } else { self.outline.containers - before };
         let size = data.len().saturating_add(operations.saturating_mul(OPERATION_OVERHEAD_BYTES));
-        if bytes.receive(size) { Ok(()) } else { Err(BodyRejection(bytes.reject(self.operations)).into()) }
+        if bytes.receive(size) {
+            Ok(())
+        } else {
+            Err(BodyRejection(bytes.reject(self.outline.containers)).into())
+        }
     }
 }
 

@@ -324,14 +324,10 @@ fn txn_nesting_is_limited_without_stack_overflow() {
         format!("{}{{}}{}", open.repeat(depth - 1), close.repeat(depth - 1))
     };
     assert_eq!(t.request("POST", "/v1/txn", &nested(32)).status, 200);
-    for depth in [33, 43] {
-        let message = t.request("POST", "/v1/txn", &nested(depth)).message();
-        assert!(message.ends_with("then[0].txn is nested more than 32 deep"), "{message}");
-    }
-    for depth in [44, 1_000, 25_000] {
+    for depth in [33, 34, 44, 1_000, 25_000] {
         let response = t.request("POST", "/v1/txn", &nested(depth));
         response.error(400, "invalid_request");
-        assert!(response.message().contains("recursion limit exceeded"), "{}", response.message());
+        assert_eq!(response.message(), "transactions are nested more than 32 levels deep");
     }
     t.assert_serves();
 }

@@ -5,7 +5,7 @@
 //! validated by the service layer, which all APIs share.
 
 use actix_web::HttpResponse;
-use kvorum_api::{CompareOperator, SortTarget};
+use kvorum_api::{CompareOperator, MAX_TXN_JSON_DEPTH, SortTarget};
 use kvorum_core::command::{Compare, MAX_TXN_DEPTH, Op, OpOutcome, Relation, Target, Txn, TxnOutcome};
 use kvorum_core::error::Error;
 use kvorum_core::keyspace::{RangeRequest, RevisionBounds, Sort, SortBy};
@@ -115,7 +115,7 @@ impl TxnBody {
     /// Validates and converts the transaction at `path`, whose nesting level is `depth`.
     fn into_txn(self, path: &JsonPath<'_>, depth: usize) -> Result<Txn, HttpError> {
         if depth > MAX_TXN_DEPTH {
-            return Err(path.invalid(format!("is nested more than {MAX_TXN_DEPTH} deep")));
+            return Err(Error::txn_too_deep().into());
         }
         Ok(Txn {
             compares: convert_each(self.compare, &path.field("compare"), CompareBody::into_compare)?,
@@ -345,6 +345,9 @@ pub(in crate::network) async fn txn(mut ctx: HttpRequestContext) -> Result<HttpR
 
 /// Rejects a transaction that is not worth parsing.
 fn check_outline(caller: &Caller, outline: &Outline) -> Result<(), Error> {
+    if outline.depth > MAX_TXN_JSON_DEPTH {
+        return Err(Error::txn_too_deep());
+    }
     caller.check_txn_size(outline.items)
 }
 

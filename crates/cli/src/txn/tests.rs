@@ -90,6 +90,16 @@ async fn document_is_sent_unchanged() {
 }
 
 #[tokio::test]
+async fn document_of_any_depth_gets_the_error_of_the_cluster() {
+    for depth in [33, 60, 10_000] {
+        let document = r#"{"then":[{"txn":"#.repeat(depth) + "{}" + &"}]}".repeat(depth);
+        let (_, captured, node) = run(Step::error(400, "invalid_request"), &document, &["txn", "-"]).await;
+        assert!(!captured.err().contains("not valid JSON"), "{}", captured.err());
+        assert_eq!(node.requests().len(), 1);
+    }
+}
+
+#[tokio::test]
 async fn text_prints_outcome_then_one_line_per_operation() {
     let (exit, captured, _) = run(response(true), "", &["txn", "--then", "get", "k"]).await;
     let expected =

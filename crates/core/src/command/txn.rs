@@ -7,8 +7,7 @@ use super::json_bytes;
 use crate::codec::{DecodeError, Encode, Reader, Writer as _};
 use crate::keyspace::{KeyRange, RangeRequest, RevisionBounds, Sort, SortBy};
 
-/// Maximum nesting depth of transactions.
-pub const MAX_TXN_DEPTH: usize = 32;
+pub use kvorum_api::MAX_TXN_DEPTH;
 
 /// Executes `success` if all compares hold, else `failure`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -17,6 +17,8 @@ use futures_util::{Stream, stream};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, Version, header};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, Limited, StreamBody};
+use kvorum_api::MAX_TXN_JSON_DEPTH;
+use kvorum_json::Outline;
 use tokio::sync::oneshot;
 use tonic::Status;
 use tonic::body::Body;
@@ -245,6 +247,9 @@ where
     }
     if bytes.trim_ascii().is_empty() {
         return Ok(Bytes::new());
+    }
+    if method.path == "/etcdserverpb.KV/Txn" && Outline::of(&bytes).depth > MAX_TXN_JSON_DEPTH {
+        return Err(response::too_deep());
     }
     let to_protobuf = method.to_protobuf;
     let message =

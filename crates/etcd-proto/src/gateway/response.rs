@@ -5,9 +5,11 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use http::{HeaderValue, Response, StatusCode, header};
 use http_body::Frame;
 use http_body_util::{Full, StreamBody};
+use kvorum_api::{ErrorCode, TXN_TOO_DEEP};
 use serde::Serialize;
 use tonic::body::Body;
 use tonic::codegen::StdError;
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 /// An error body with the fields that clients of etcd's gateway expect: older ones read `error`, newer ones
@@ -95,6 +97,15 @@ pub(super) fn stream_error_line(status: &Status) -> Bytes {
 /// Returns the error for an oversized request, in etcd's wording.
 pub(super) fn too_large() -> Status {
     Status::invalid_argument("etcdserver: request is too large")
+}
+
+/// Returns the error for a transaction that is nested too deeply, as the service would.
+pub(super) fn too_deep() -> Status {
+    let mut status = Status::invalid_argument(format!("etcdserver: {TXN_TOO_DEEP}"));
+    status
+        .metadata_mut()
+        .insert("kvorum-error", MetadataValue::from_static(ErrorCode::InvalidRequest.label()));
+    status
 }
 
 /// A body error with which the transport rejects a request. The client receives its status.
