@@ -250,6 +250,9 @@ impl TrackedRequest {
             && state.needs_permit
             && !state.is_finished
         {
+            if user_limits.max_bytes > 0 && bytes > user_limits.max_bytes {
+                return Err(Error::never_fits(bytes, user_limits.max_bytes, "max_user_inflight_bytes"));
+            }
             match &mut state.permit {
                 Some(permit) => {
                     if !permit.grow_to(bytes) {

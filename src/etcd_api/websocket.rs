@@ -187,7 +187,7 @@ async fn serve(PendingUpgrade { rpc, upgrade }: PendingUpgrade, api: EtcdApi) {
     }
 
     // Errors mean that the client has already disconnected.
-    let rejection = socket.get_ref().is_over_budget.then(|| unfinished.reject(0));
+    let rejection = socket.get_ref().is_over_budget.then(|| unfinished.overloaded());
     let _ = socket
         .close(rejection.map(|it| CloseFrame { code: CloseCode::Again, reason: it.message().into() }))
         .await;

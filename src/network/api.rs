@@ -229,7 +229,8 @@ impl ReadAllStream {
         self.permit.reservation.shrink(std::mem::take(&mut self.excess));
         let excess = text.len().saturating_sub(RESERVED_BYTES);
         if excess > 0 && !self.permit.reservation.grow(excess) {
-            return Err(self.caller.memory_error().into());
+            let limit = self.permit.reservation.exceeded_limit(excess);
+            return Err(self.caller.response_memory_error(limit).into());
         }
         self.excess = excess;
         Ok(())

@@ -2,6 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use kvorum_config::ByteSize;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::cluster_client::ClusterClient;
 use kvorum_etcd_proto::etcdserverpb::kv_client::KvClient;
@@ -71,4 +72,30 @@ async fn txn_that_is_too_deep_gets_the_same_error_at_any_depth() {
         assert_eq!(rejection.code(), Code::InvalidArgument, "{depth}");
         assert_eq!(rejection.message(), format!("etcdserver: {MESSAGE}"));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_that_never_fits_is_not_told_to_retry() {
+    let builder = with_grpc().options(|options| {
+        options.max_request_bytes = Some(ByteSize(2 << 20));
+        options.max_inflight_bytes = Some(ByteSize(2 << 20));
+    });
+    let cluster = builder.bootstrap(1).await;
+    let (http, addr) = (&cluster.http, cluster.addr(1));
+
+    let puts = vec![json!({"put": {"key": "k", "value": ""}}); 40_000];
+    let (_, details) =
+        http.post(addr, "/v1/batch", &json!({"operations": puts})).await.error(413, "too_large");
+    assert_eq!(details["option"], "max_inflight_bytes");
+    http.post(addr, "/v1/txn", &json!({"then": puts})).await.error(400, "too_many_operations");
+
+    // The gateway holds a request both as JSON and as protobuf.
+    let put = json!({"key": "aw==", "value": STANDARD.encode(vec![0_u8; 1 << 20])});
+    let response = http.post(addr, "/v3/kv/put", &put).await;
+    assert!(response.status == 413 && response.text().contains("max_inflight_bytes"), "{}", response.text());
+
+    let txn = pb::TxnRequest { success: vec![pb::RequestOp::default(); 10_000], ..Default::default() };
+    let rejection = KvClient::new(channel(&cluster).await).txn(txn).await.unwrap_err();
+    assert_eq!(rejection.code(), Code::InvalidArgument, "{rejection}");
+    assert!(rejection.message().contains("max_inflight_bytes"), "{rejection}");
 }

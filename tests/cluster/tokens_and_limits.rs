@@ -146,7 +146,7 @@ async fn user_limits_and_access_log_cover_every_api() {
     // value needs them all in memory.
     let all = json!({ "key": base64("b"), "range_end": base64("c"), "sort_target": "VALUE" });
     let response = post_as(addr, &token, "/v3/kv/range", &all).await;
-    assert_eq!((response.status, &response.json()["code"]), (429, &json!(8)), "{}", response.text());
+    assert_eq!((response.status, &response.json()["code"]), (413, &json!(8)), "{}", response.text());
     cluster.http.post(addr, "/v3/kv/range", &all).await.ok();
 
     let as_bob = [("authorization", token.as_str())];

@@ -17,6 +17,9 @@ use crate::auth::{AuthError, Denial};
 use crate::codec::DecodeError;
 use crate::overload_limit::LimitKind;
 
+/// What is too large in [`Error::never_fits`].
+pub const REQUEST_MEMORY: &str = "the memory for the request";
+
 /// A failure of this node's own storage. It stops the node, unless it is corruption that the node can
 /// tolerate or repair.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -331,7 +334,7 @@ pub enum Error {
     },
     /// The result of a read exceeds the response size limit.
     #[error(
-        "the response would be larger than {limit} bytes; request fewer keys at a time, or stream the range"
+        "the response would be larger than {limit} bytes; request fewer keys at a time, stream the range, or see max_inflight_bytes"
     )]
     ResponseTooLarge {
         /// The limit in bytes.
@@ -489,6 +492,11 @@ pub fn whole_seconds(retry_after: Duration) -> u64 {
 }
 
 impl Error {
+    /// Returns the error for a request that needs `size` bytes of memory, although `option` allows only `limit` in all.
+    pub fn never_fits(size: usize, limit: usize, option: &'static str) -> Self {
+        Self::TooLarge { what: REQUEST_MEMORY, size, limit, option }
+    }
+
     /// Returns the error for a transaction that is nested too deeply.
     pub fn txn_too_deep() -> Self {
         Self::Invalid(TXN_TOO_DEEP.to_owned())

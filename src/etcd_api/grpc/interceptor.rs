@@ -512,7 +512,7 @@ impl Interceptor {
         request_context: &mut RequestContext,
     ) -> Result<UploadMeter, Status> {
         let Some(reserved) = budget.reserve_response(header_bytes) else {
-            return Err(RequestBytes::new(budget, &self.admission().overload).reject(0));
+            return Err(RequestBytes::new(budget, &self.admission().overload).overloaded());
         };
         request_context.header_bytes = reserved;
 

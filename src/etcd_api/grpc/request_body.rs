@@ -13,7 +13,8 @@ use futures_util::stream;
 use http_body_util::{BodyExt as _, Either, StreamBody};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use kvorum_api::MAX_TXN_JSON_DEPTH;
-use kvorum_core::grpc_status::too_many_requests;
+use kvorum_core::error::Error;
+use kvorum_core::grpc_status::{too_many_operations, too_many_requests};
 use kvorum_core::memory_budget::{FlowKey, MemoryBudget, Reservation};
 use kvorum_core::overload_limit::LimitKind;
 use kvorum_etcd_proto::gateway::BodyRejection;
@@ -126,7 +127,7 @@ impl RequestBytes {
     /// `ResourceExhausted` if the bytes do not fit in the budget.
     pub(in crate::etcd_api) fn grow_to(&self, bytes: usize) -> Result<(), Status> {
         let total = self.0.lock().total;
-        if bytes <= total || self.grow(bytes - total) { Ok(()) } else { Err(self.reject(0)) }
+        if bytes <= total || self.grow(bytes - total) { Ok(()) } else { Err(self.overloaded()) }
     }
 
     /// Like [`Self::grow_to`], but also lowers the charge.
@@ -141,11 +142,27 @@ impl RequestBytes {
         self.grow_to(bytes)
     }
 
-    /// Returns etcd's error for a request with this many `operations` that does not fit.
-    pub(in crate::etcd_api) fn reject(&self, operations: usize) -> Status {
+    /// Returns the bytes that it needs and the size of the budget, if not even an idle node has room for them.
+    pub(super) fn exceeded_limit(&self) -> Option<(usize, usize)> {
+        let account = self.0.lock();
+        let needed = account.total.saturating_sub(UNCOUNTED_BYTES);
+        let limit = account.reservation.exceeded_limit(needed.saturating_sub(account.reservation.bytes()))?;
+        Some((needed, limit))
+    }
+
+    /// Returns the error for a single request with this many `operations` that does not fit.
+    pub(super) fn reject(&self, operations: usize) -> Status {
         if operations >= MANY_OPERATIONS {
-            return Status::invalid_argument("etcdserver: too many operations in txn request");
+            return too_many_operations();
         }
+        match self.exceeded_limit() {
+            Some((needed, limit)) => Error::never_fits(needed, limit, "max_inflight_bytes").into(),
+            None => self.overloaded(),
+        }
+    }
+
+    /// Counts a rejection for lack of memory, and returns etcd's error, which invites a retry.
+    pub(in crate::etcd_api) fn overloaded(&self) -> Status {
         self.0.lock().overload.record(LimitKind::InflightBytes, None);
         too_many_requests(LimitKind::InflightBytes)
     }

@@ -186,7 +186,7 @@ mod tests {
             (vec![0, 0, 16, 0, 0], false, "received message larger than max (1048576 vs. 300000)"),
             (vec![1, 0, 16, 0, 0], true, "received message larger than max"),
             (vec![1, 0, 0, 0, 4, 0, 0, 0, 0], true, "failed to decompress"),
-            (framed(&[0x12, 0].repeat(10_000)), false, "etcdserver: too many requests"),
+            (framed(&[0x12, 0].repeat(10_000)), false, "the limit is 1048576 (max_inflight_bytes)"),
             (framed(&[0x12, 0].repeat(100_000)), false, "etcdserver: too many operations in txn request"),
         ] {
             let error = read(&sent, 16 << 10, is_gzip).await.0.unwrap_err();

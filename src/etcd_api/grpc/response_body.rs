@@ -9,6 +9,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
+use kvorum_core::error::Error;
 use kvorum_core::memory_budget::{ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
 use tonic::Status;
 
@@ -33,7 +34,10 @@ const READ_METHODS: [&str; 9] = [
 /// must not appear to have been rejected.
 fn over_budget_status(method: &str, bytes: &RequestBytes) -> Status {
     if READ_METHODS.contains(&method) {
-        bytes.reject(0)
+        match bytes.exceeded_limit() {
+            Some((_, limit)) => Error::ResponseTooLarge { limit }.into(),
+            None => bytes.overloaded(),
+        }
     } else {
         Status::data_loss(
             "the request was executed, but its response is unavailable: it does not fit in the memory budget",

@@ -164,9 +164,11 @@ async fn memory_budget_applies_to_grpc_and_json() {
         (rejection.status, &rejection.json()["message"]),
         (429, &json!("etcdserver: too many requests"))
     );
-    // Thousands of empty operations: small on the wire, large in memory.
-    let document = format!(r#"{{"success":[{}]}}"#, vec!["{}"; 2_000].join(","));
-    assert_eq!(fixture.call("POST", "/v3/kv/txn", &document).await.status, 429);
+    // Empty operations are small on the wire, and large in memory. Thousands would not fit on an idle node either.
+    for (operations, status) in [(500, 429), (2_000, 413)] {
+        let document = format!(r#"{{"success":[{}]}}"#, vec!["{}"; operations].join(","));
+        assert_eq!(fixture.call("POST", "/v3/kv/txn", &document).await.status, status);
+    }
     fixture.assert_serves().await;
 
     stalled.abort();

@@ -71,6 +71,14 @@ pub(in crate::network) struct RequestPermit {
     pub(in crate::network) reservation: Reservation,
 }
 
+impl RequestPermit {
+    /// Rejects a request for which not even an idle node has `bytes` more.
+    fn check_fits(&self, bytes: usize) -> Result<(), Error> {
+        let Some(limit) = self.reservation.exceeded_limit(bytes) else { return Ok(()) };
+        Err(Error::never_fits(self.reservation.bytes().saturating_add(bytes), limit, "max_inflight_bytes"))
+    }
+}
+
 /// The size limit of a request body, with the names for its error message.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::network) struct BodyLimit {
@@ -222,7 +230,11 @@ impl HttpRequestContext {
         permit: &mut RequestPermit,
         bytes: usize,
     ) -> Result<(), HttpError> {
-        if permit.reservation.grow(bytes) { Ok(()) } else { Err(self.caller.memory_error().into()) }
+        if permit.reservation.grow(bytes) {
+            return Ok(());
+        }
+        permit.check_fits(bytes)?;
+        Err(self.caller.memory_error().into())
     }
 
     /// Admits a read without a body like [`Self::admit`], and waits for the memory of a page of up to `bytes` and of
@@ -369,8 +381,8 @@ impl HttpRequestContext {
     ///
     /// # Errors
     /// [`Error::TooLarge`] as soon as the body is known to exceed the limit, without buffering more than
-    /// that. [`Error::Overloaded`] if the memory budget is exhausted; with a `Content-Length`, before
-    /// anything is read, and after waiting.
+    /// that, or the whole memory budget. [`Error::Overloaded`] if that budget is exhausted; with a
+    /// `Content-Length`, before anything is read, and after waiting.
     pub(in crate::network) async fn body(
         &mut self,
         permit: &mut RequestPermit,
@@ -397,6 +409,7 @@ impl HttpRequestContext {
         content_length: Option<usize>,
     ) -> Result<(), HttpError> {
         let size = content_length.unwrap_or(0);
+        permit.check_fits(size)?;
         self.caller.record_upload(size)?;
 
         // Only a request that holds no memory may wait for it, or waiting requests could block each other.

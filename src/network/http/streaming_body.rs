@@ -94,30 +94,41 @@ pub(in crate::network) async fn respond_json(
 ) -> Result<HttpResponse, HttpError> {
     try_respond_json(ctx, permit, response, source, write)
         .await
-        .ok_or_else(|| ctx.caller().memory_error().into())
+        .map_err(|NoMemory { exceeded_limit }| ctx.caller().response_memory_error(exceeded_limit).into())
 }
 
-/// Like [`respond_json`], but returns `None` if the response does not fit. For requests that have already
-/// been executed and can no longer be rejected.
+/// A response does not fit in the memory budget.
+pub(in crate::network) struct NoMemory {
+    /// The size of the budget, if the response would not fit on an idle node either.
+    pub(in crate::network) exceeded_limit: Option<usize>,
+}
+
+/// Like [`respond_json`], but leaves the error to its caller. For requests that have already been executed and
+/// can no longer be rejected.
 pub(in crate::network) async fn try_respond_json(
     ctx: &HttpRequestContext,
     permit: RequestPermit,
     response: &mut HttpResponseBuilder,
     SourceSize { bytes: source_bytes, reserved, counted }: SourceSize,
     write: impl FnOnce(&mut MeteredJson) -> serde_json::Result<()> + Send + 'static,
-) -> Option<HttpResponse> {
+) -> Result<HttpResponse, NoMemory> {
     let prepaid = (reserved + counted.count()).saturating_sub(source_bytes);
     let before = permit.reservation.bytes() - reserved;
-    let mut json = MeteredJson { bytes: Vec::new(), reserved: prepaid, permit };
-    let written = offload(source_bytes, move || write(&mut json).map(|()| json)).await;
+    let mut json = MeteredJson { bytes: Vec::new(), reserved: prepaid, denied: 0, permit };
+    let (written, json) = offload(source_bytes, move || (write(&mut json), json)).await;
+    let MeteredJson { mut bytes, denied, mut permit, .. } = json;
+
     // Every response type serializes, so the only possible error is an exhausted memory budget.
-    let MeteredJson { mut bytes, mut permit, .. } = written.ok()?;
+    if written.is_err() {
+        return Err(NoMemory { exceeded_limit: permit.reservation.exceeded_limit(denied + counted.count()) });
+    }
+
     permit.reservation.shrink_to(before + bytes.len());
     if bytes.len() > UNCOUNTED_RESPONSE_BYTES {
         bytes.shrink_to_fit();
     }
     let response = response.content_type(ContentType::json());
-    Some(respond(ctx, response, bytes.into(), (permit, counted)))
+    Ok(respond(ctx, response, bytes.into(), (permit, counted)))
 }
 
 /// Size of the data from which a JSON response is serialized.
@@ -153,6 +164,8 @@ impl SourceSize {
 pub(in crate::network) struct MeteredJson {
     bytes: Vec<u8>,
     reserved: usize,
+    /// The bytes that the memory budget has denied.
+    denied: usize,
     permit: RequestPermit,
 }
 
@@ -172,6 +185,7 @@ impl io::Write for MeteredJson {
         if length > UNCOUNTED_RESPONSE_BYTES.max(self.reserved) {
             let more = (length - self.reserved).next_multiple_of(UNCOUNTED_RESPONSE_BYTES);
             if !self.permit.reservation.grow(more) {
+                self.denied = more;
                 return Err(io::ErrorKind::QuotaExceeded.into());
             }
             self.reserved += more;

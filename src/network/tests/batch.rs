@@ -160,10 +160,10 @@ fn batch_interrupted_by_shutdown_reports_completed_operations() {
 fn parsed_objects_count_against_memory_budget() {
     let t = Fixture::with_limits(Limits { max_inflight_bytes: 512 << 10, ..limits() });
     let small = format!(r#"{{"then":[{}{{}}]}}"#, r#"{"txn":{}},"#.repeat(20_000));
-    t.request("POST", "/v1/txn", &small).error(429, "overloaded");
+    t.request("POST", "/v1/txn", &small).error(413, "too_large");
     let lists = format!(r#"{{"then":[{}{{}}]}}"#, "[null,null,null,[]],".repeat(20_000));
     t.request("POST", "/v1/txn", &lists).error(400, "too_many_operations");
-    t.request("POST", "/v1/batch", &puts(10_000)).error(429, "overloaded");
+    t.request("POST", "/v1/batch", &puts(10_000)).error(413, "too_large");
     assert_eq!(t.request("POST", "/v1/batch", &puts(500)).status, 200);
     let braces = "{[".repeat(50_000);
     let body = batch(&json!([{"put": {"key": "k", "value": braces}}]));

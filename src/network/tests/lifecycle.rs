@@ -96,12 +96,24 @@ fn body_over_memory_budget_is_rejected_early() {
     let t = Fixture::with_limits(Limits { max_inflight_bytes: 1000, ..limits() });
     let mut announced = t.client();
     announced.send(b"PUT /v1/kv/k HTTP/1.1\r\nHost: x\r\nContent-Length: 1001\r\n\r\n");
-    announced.read_response(false).unwrap().error(429, "overloaded");
+    assert_eq!(
+        announced.read_response(false).unwrap().error(413, "too_large")["option"],
+        "max_inflight_bytes"
+    );
     let mut chunked = t.client();
     chunked.send(b"PUT /v1/kv/k HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n3e9\r\n");
     chunked.send(&[b'v'; 1001]);
+    chunked.read_response(false).unwrap().error(413, "too_large");
+
+    // A body that fits once other requests have ended is told to retry.
+    let mut others = t.node.replica.inflight.reserve();
+    assert!(others.grow(1));
+    let mut chunked = t.client();
+    chunked.send(b"PUT /v1/kv/k HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n3e8\r\n");
+    chunked.send(&[b'v'; 1000]);
     chunked.read_response(false).unwrap().error(429, "overloaded");
-    assert_eq!(t.metric(r#"kvorum_requests_rejected_total{class="requests",reason="inflight_bytes"}"#), 2);
+    drop(others);
+    assert_eq!(t.metric(r#"kvorum_requests_rejected_total{class="requests",reason="inflight_bytes"}"#), 1);
     assert_eq!(t.revision(), 1);
     assert_eq!(
         t.request("PUT", "/v1/kv/k", &"v".repeat(1000)).status,
@@ -117,7 +129,7 @@ fn json_response_is_charged_by_encoded_size() {
         // Each byte is escaped to six in JSON.
         t.put(key.as_bytes(), &vec![1; 256 << 10]);
     }
-    t.request("GET", "/read-all", "").error(429, "overloaded");
+    t.request("GET", "/read-all", "").error(413, "response_too_large");
     assert_eq!(t.node.replica.inflight.reserved(), 0);
 }
 

@@ -20,7 +20,7 @@ use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::json_path::JsonPath;
 use crate::network::http::query::CONSISTENCY;
 use crate::network::http::request::HttpRequestContext;
-use crate::network::http::streaming_body::{self, MeteredJson};
+use crate::network::http::streaming_body::{self, MeteredJson, NoMemory};
 use crate::service::{Caller, Consistency};
 
 const EXPECTED: &str = r#"{"then":[{"put":{"key":"k","value":"v"}}]}"#;
@@ -340,7 +340,13 @@ pub(in crate::network) async fn txn(mut ctx: HttpRequestContext) -> Result<HttpR
     };
     let response =
         streaming_body::try_respond_json(&ctx, permit, &mut HttpResponse::Ok(), source, write).await;
-    Ok(response.ok_or_else(|| if is_read_only { ctx.caller().memory_error() } else { unavailable })?)
+    response.map_err(|NoMemory { exceeded_limit }| {
+        HttpError::from(if is_read_only {
+            ctx.caller().response_memory_error(exceeded_limit)
+        } else {
+            unavailable
+        })
+    })
 }
 
 /// Rejects a transaction that is not worth parsing.

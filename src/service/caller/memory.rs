@@ -210,6 +210,12 @@ impl Caller {
         })
     }
 
+    /// Returns the error for a response that does not fit in the memory budget: for now, or never if it has an
+    /// `exceeded_limit`.
+    pub fn response_memory_error(&self, exceeded_limit: Option<usize>) -> Error {
+        exceeded_limit.map_or_else(|| self.memory_error(), |limit| Error::ResponseTooLarge { limit })
+    }
+
     /// Returns the error for a request that does not fit in the memory budget.
     pub fn memory_error(&self) -> Error {
         self.service.admission.overload.reject(LimitKind::InflightBytes)

@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 
 pub use self::common::{no_leader, stopped, too_many_requests, with_limit};
 use crate::auth::AuthError;
-use crate::error::Error;
+use crate::error::{Error, REQUEST_MEMORY};
 use crate::overload_limit::LimitKind;
 
 /// Messages are truncated to this length.
@@ -23,6 +23,11 @@ pub fn from_error(error: &Error) -> Status {
     let (code, message) = match error {
         Error::Invalid(_) | Error::IdempotencyMismatch => return kvorum_status(Code::InvalidArgument, error),
         Error::StaleStamp => return kvorum_status(Code::Aborted, error),
+        // etcd has no memory budget, and its message alone would point to the wrong option.
+        Error::TooLarge { what: REQUEST_MEMORY, .. } => {
+            let message = format!("etcdserver: request is too large: {error}");
+            return with_error_code(Status::invalid_argument(message), error);
+        }
         Error::TooLarge { .. } => return request_too_large(),
         Error::NotFound(_) => return kvorum_status(Code::NotFound, error),
         Error::Unauthorized(_) | Error::RemoteAccessDenied(_) | Error::ReadOnly { .. } => {

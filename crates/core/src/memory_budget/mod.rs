@@ -409,6 +409,13 @@ impl Reservation {
         fits
     }
 
+    /// Returns the size of the node's budget if not even an idle node has room for `bytes` more, so that a retry
+    /// cannot help.
+    pub fn exceeded_limit(&self, bytes: usize) -> Option<usize> {
+        let limit = self.budget.root().max;
+        (self.bytes.saturating_add(bytes) > limit).then_some(limit)
+    }
+
     /// Returns the budget that it reserves from.
     #[inline]
     pub fn budget(&self) -> &Arc<MemoryBudget> {

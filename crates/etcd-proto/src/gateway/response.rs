@@ -63,7 +63,7 @@ pub(super) fn with_body(status: StatusCode, body: Body) -> Response<Body> {
 pub fn error_response(status: &Status) -> Response<Body> {
     let message = status.message();
     let body = ErrorBody { error: message, message, code: status.code().into() };
-    let mut response = json(http_status(status.code()), serialize_body(&body));
+    let mut response = json(error_http_status(status), serialize_body(&body));
     // The body must stay as etcd writes it, so Kvorum's own error code goes into a header.
     let code = status.metadata().get("kvorum-error").and_then(|code| code.as_bytes().try_into().ok());
     if let Some(code) = code {
@@ -72,14 +72,23 @@ pub fn error_response(status: &Status) -> Response<Body> {
     response
 }
 
+/// Returns the HTTP status of an error. What can never fit gets 413, for which gRPC has no code.
+fn error_http_status(status: &Status) -> StatusCode {
+    let code = status.metadata().get("kvorum-error").and_then(|code| code.to_str().ok());
+    if matches!(code.map(ErrorCode::from), Some(ErrorCode::TooLarge | ErrorCode::ResponseTooLarge)) {
+        return StatusCode::PAYLOAD_TOO_LARGE;
+    }
+    http_status(status.code())
+}
+
 /// Builds the response to a stream that failed before its first message.
 pub(super) fn stream_error_response(status: &Status) -> Response<Body> {
-    json(http_status(status.code()), stream_error_line(status))
+    json(error_http_status(status), stream_error_line(status))
 }
 
 /// Returns the last line of a failed stream.
 pub(super) fn stream_error_line(status: &Status) -> Bytes {
-    let http = http_status(status.code());
+    let http = error_http_status(status);
     let code = status.code().into();
     let error = StreamError {
         grpc_code: code,
