@@ -78,6 +78,8 @@ mod old_cluster;
 #[cfg(test)]
 mod ordinary_loads;
 #[cfg(test)]
+mod output_files;
+#[cfg(test)]
 mod partition;
 #[cfg(test)]
 mod peers;

@@ -1,11 +1,11 @@
 //! Output of a run's results as JSON, text or a CSV timeline.
 
 use std::fmt::Write as _;
-use std::fs::File;
-use std::io::{self, BufWriter, Write as _};
+use std::io::{self, Write as _};
 use std::path::Path;
 use std::time::Duration;
 
+use kvorum_atomic_file::{ORDINARY, replace};
 use serde::Serialize;
 
 use crate::process::ProcessMonitor;
@@ -262,7 +262,7 @@ impl Report {
 
 /// Writes the timeline: one line per 100 ms.
 pub(crate) fn write_timeline(path: &Path, slots: &[Slot]) -> io::Result<()> {
-    let mut file = BufWriter::new(File::create(path)?);
+    let mut file = Vec::<u8>::new();
     writeln!(file, "seconds,operations,max_latency_ms,errors")?;
     let mut began = Duration::ZERO;
     for Slot { operations, errors, max_latency } in slots {
@@ -271,5 +271,5 @@ pub(crate) fn write_timeline(path: &Path, slots: &[Slot]) -> io::Result<()> {
         writeln!(file, "{seconds:.1},{operations},{max_ms:.3},{errors}")?;
         began = began.saturating_add(SLOT);
     }
-    file.flush()
+    replace(path, &file, ORDINARY)
 }

@@ -45,8 +45,8 @@ const CREATE_HELP: &str = help!(
 
 In a directory, the file is named kvorum-REVISION-TIME.backup. It appears once it is complete
 and fsynced; until then it is FILE.part, which the next run removes if this one is killed. Only
-its owner can read it, because it holds all data, the password hashes and the peer key. For the
-same reason the command needs the cluster secret if there is one, or a user with the root role
+its owner can read a new one, because it holds all data, the password hashes and the peer key. For
+the same reason the command needs the cluster secret if there is one, or a user with the root role
 if authentication is enabled."
 );
 const VERIFY_HELP: &str = help!(

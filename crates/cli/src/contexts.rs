@@ -16,7 +16,7 @@ use futures_util::stream::FuturesUnordered;
 use kvorum_client::{Client, Error};
 use serde::{Deserialize, Serialize};
 
-use crate::atomic_file::{PRIVATE, parent_dir, replace};
+use crate::atomic_file::{SECRET, parent_dir, replace};
 use crate::failure::Failure;
 use crate::output::Environment;
 
@@ -91,7 +91,7 @@ impl Contexts {
         let mut all = Self::read(environment)?;
         change(&mut all);
         let text = serde_json::to_string_pretty(&all).map_err(|error| write_error(error.into()))?;
-        replace(&path, &text, PRIVATE).map_err(write_error)
+        replace(&path, text.as_bytes(), SECRET).map_err(write_error)
     }
 
     /// Returns the context called `name`.

@@ -5,19 +5,20 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::fmt;
+use std::fs;
 use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use clap::Args;
 use kvorum_client::{Client, ErrorCode, Item, ListOptions, Range, Scan};
 use serde_json::json;
-use tempfile::NamedTempFile;
 
 use crate::args::{ClientArgs, bytes, help};
-use crate::atomic_file::{parent_dir, private, remove_abandoned, sync_parent_dir, temporary};
+use crate::atomic_file::{PRIVATE, Replacement, resolve};
 use crate::failure::{Exit, Failure};
 use crate::lock::is_lock_key;
 use crate::output::{Io, Object, escape, key_json};
@@ -86,8 +87,14 @@ pub(crate) async fn export(args: ExportArgs, io: &mut Io<'_>) -> Result<(), Fail
     let client = args.client.client()?;
     let scan = client.scan(options);
 
-    let exported = match &args.out {
+    // The summary must not end up among the keys.
+    let out = args.out.filter(|path| !is_standard_output(path));
+    let exported = match &out {
         None => to_output(&client, scan, io).await?,
+        // A stream leaves nothing to clean up, and can block, so signals keep their default action.
+        Some(path) if matches!(resolve(path), Ok(None)) => {
+            to_file(&client, scan, path, io).await.inspect_err(|_| io.clear_progress())?
+        }
         Some(path) => {
             let mut stop = StopSignals::new()?;
             // Dropping the export removes its temporary file.
@@ -105,7 +112,7 @@ pub(crate) async fn export(args: ExportArgs, io: &mut Io<'_>) -> Result<(), Fail
         kvorum_units::pluralize(keys, "key"),
         revision.unwrap_or_default()
     );
-    if args.out.is_some() {
+    if out.is_some() {
         let done = Object::new(json!({ "exported": keys, "leased": leased, "revision": revision }));
         let done = done.some("expired_skipped", (expired > 0).then_some(expired));
         io.done(&summary, &done.some("locks_skipped", (locks > 0).then_some(locks)))?;
@@ -115,7 +122,7 @@ pub(crate) async fn export(args: ExportArgs, io: &mut Io<'_>) -> Result<(), Fail
     }
 
     // Only the summary of an export to a file has these counts as JSON.
-    let is_reported = args.out.is_some() && io.is_json();
+    let is_reported = out.is_some() && io.is_json();
     if leased > 0 && !is_reported {
         io.notice(&format!(
             "{} had a lease, and will expire after an import",
@@ -129,6 +136,12 @@ pub(crate) async fn export(args: ExportArgs, io: &mut Io<'_>) -> Result<(), Fail
         io.notice(&format!("skipped {} of locks and elections", kvorum_units::pluralize(locks, "key")));
     }
     if gaps.is_empty() { Ok(()) } else { Err(incomplete(&gaps)) }
+}
+
+/// Returns whether `path` is the file that standard output is open on, as `/dev/stdout` is.
+fn is_standard_output(path: &Path) -> bool {
+    let inode = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
+    inode(path).is_some_and(|file| Some(file) == inode(Path::new("/dev/stdout")))
 }
 
 /// Returns the error that lists the ranges missing from an otherwise complete export.
@@ -192,8 +205,8 @@ async fn to_file(
     io: &mut Io<'_>,
 ) -> Result<ExportStats, Failure> {
     let write_error = |error: io::Error| Failure::cannot_write(path, error);
-    let temp_file = create_temp_file(path).map_err(write_error)?;
-    let mut out = BufWriter::new(temp_file.as_file());
+    let replacement = Replacement::open(path, PRIVATE).map_err(write_error)?;
+    let mut out = BufWriter::new(replacement.file());
     let mut exported = ExportStats::default();
     io.stage_on_terminal("exporting");
     while let Some(page) = next_page(client, &mut scan, &mut exported).await? {
@@ -202,33 +215,9 @@ async fn to_file(
     }
     io.clear_progress();
     exported.revision = scan.revision();
-    let written = out.into_inner().map_err(io::IntoInnerError::into_error).map_err(write_error)?;
-    written.sync_all().map_err(write_error)?;
-    temp_file.persist(path).map_err(|failure| write_error(failure.error))?;
-    sync_parent_dir(path).map_err(write_error)?;
+    out.into_inner().map_err(io::IntoInnerError::into_error).map_err(write_error)?;
+    replacement.commit().map_err(write_error)?;
     Ok(exported)
-}
-
-/// Creates a uniquely named temporary file next to `path`, and removes those left by killed exports.
-fn create_temp_file(path: &Path) -> io::Result<NamedTempFile> {
-    if let Some(prefix) = path.file_name().and_then(OsStr::to_str) {
-        let prefix = format!("{prefix}.unfinished-");
-        remove_abandoned(parent_dir(path), |name| name.starts_with(&prefix));
-    }
-    let mut name = path.as_os_str().to_owned();
-    name.push(format!(".unfinished-{}", std::process::id()));
-    loop {
-        match private().create_new(true).open(&name) {
-            Ok(file) => {
-                // The lock only marks the file as in use, and some file systems do not support locks.
-                let _ = file.try_lock();
-                return temporary(file, Path::new(&name));
-            }
-            // PIDs are reused, and repeat across containers.
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => name.push("-"),
-            Err(error) => return Err(error),
-        }
-    }
 }
 
 impl ExportStats {

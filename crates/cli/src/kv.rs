@@ -3,7 +3,6 @@
 mod chunked_deletion;
 
 use std::ffi::OsString;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -19,6 +18,7 @@ use self::chunked_deletion::ChunkedDeletion;
 use crate::args::{
     ClientArgs, ConsistencyArg, Format, bytes, help, parse_lease_id, parse_ttl, read_document,
 };
+use crate::atomic_file::{PRIVATE, replace};
 use crate::failure::{Exit, Failure};
 use crate::history::ReusableOptions;
 use crate::one_per_revision::{self, OnePerRevision, is_kubernetes_key};
@@ -247,9 +247,7 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
 
     // A value that is written to a file is not printed too.
     if let Some(path) = &args.write_to {
-        let file = crate::atomic_file::private().truncate(true).open(path);
-        file.and_then(|mut file| file.write_all(&found.value))
-            .map_err(|error| Failure::cannot_write(path, error))?;
+        replace(path, &found.value, PRIVATE).map_err(|error| Failure::cannot_write(path, error))?;
     }
     let show_value = args.write_to.is_none();
     if io.format == Format::Text {

@@ -10,6 +10,7 @@ use clap::Command;
 use clap_mangen::Man;
 
 use crate::args::help;
+use crate::atomic_file::{ORDINARY, replace};
 use crate::failure::Failure;
 
 pub(crate) const HELP: &str = help!("  kvorum man /usr/local/share/man/man1");
@@ -35,7 +36,7 @@ fn write_pages(args: &ManArgs, root: &Command) -> io::Result<()> {
     fs::create_dir_all(&args.dir)?;
     let mut pending = vec![root];
     while let Some(command) = pending.pop() {
-        fs::write(args.dir.join(format!("{}.1", name(command))), page(command)?)?;
+        replace(&args.dir.join(format!("{}.1", name(command))), page(command)?.as_bytes(), ORDINARY)?;
         pending.extend(visible_subcommands(command));
     }
     Ok(())

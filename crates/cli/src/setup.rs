@@ -21,7 +21,7 @@ use kvorum_certs::Role;
 use serde_json::json;
 
 use crate::args::{OutputArgs, help};
-use crate::atomic_file::{PRIVATE, parent_dir, replace};
+use crate::atomic_file::{PRIVATE, SECRET, parent_dir, replace};
 use crate::cert::{CertDir, LOOPBACK, Owner, io_failure};
 use crate::failure::Failure;
 use crate::output::{Io, shell_quote, shell_quote_path};
@@ -136,7 +136,7 @@ async fn generate(
     }
     let secret_file = admin.join("secret");
     if password.is_some() {
-        write(&secret_file, &format!("{}\n", random_hex(32)?))?;
+        write_secret(&secret_file, &format!("{}\n", random_hex(32)?))?;
     }
     if sets_backup {
         plan.backup = backup_settings(&inherited.settings);
@@ -157,7 +157,7 @@ async fn generate(
 
         let config = dir.join("kvorum.toml");
         if is_new {
-            write(&dir.join("secret"), &read(&secret_file)?)?;
+            write_secret(&dir.join("secret"), &read(&secret_file)?)?;
             changes.added = write_config(&plan.config(id, node), &inherited, &dir)?;
         } else if plan.nodes.len() > existing_count || has_new_sans || !changes.removed.is_empty() {
             write(&config, &plan.update_shared_lists(&read(&config)?))?;
@@ -333,7 +333,7 @@ fn issue_certificate(
     }
     let (certified, _) = store.issue(&Owner { name: node.name.clone(), hosts, role: Role::Member }, days)?;
     store.save()?;
-    write(&dir.join("node.key"), &certified.key)?;
+    write_secret(&dir.join("node.key"), &certified.key)?;
     write(&dir.join("node.crt"), &certified.certificate)?;
     write(&dir.join("ca.crt"), &read(&store.ca_file())?)
 }
@@ -475,7 +475,11 @@ fn read(path: &Path) -> Result<String, Failure> {
 }
 
 fn write(path: &Path, text: &str) -> Result<(), Failure> {
-    replace(path, text, PRIVATE).map_err(|error| io_failure("write", path, &error))
+    replace(path, text.as_bytes(), PRIVATE).map_err(|error| io_failure("write", path, &error))
+}
+
+fn write_secret(path: &Path, text: &str) -> Result<(), Failure> {
+    replace(path, text.as_bytes(), SECRET).map_err(|error| io_failure("write", path, &error))
 }
 
 #[cfg(test)]

@@ -1,15 +1,14 @@
 //! Self-signed certificates that a node generates for itself. They provide encryption but no authentication.
 
 use std::fs;
-use std::io::Write as _;
 use std::path::Path;
 
+use kvorum_atomic_file::{SECRET, parent_dir, replace};
 use kvorum_certs::{CertAndKey, Subject, self_signed};
 use kvorum_client_tls::{Usage, provider};
 use rustls::client::verify_server_name;
 use rustls::pki_types::ServerName;
 use rustls::server::ParsedCertificate;
-use tempfile::NamedTempFile;
 
 use crate::files::{CertificateKind, Error, Expiry, Files, ParsedFiles};
 
@@ -72,15 +71,8 @@ impl SelfSigned {
     }
 }
 
-/// Atomically replaces a file, making it readable only by the node's user.
+/// Atomically replaces a file. Only the node's user can read a new one.
 fn write(path: &Path, text: &str) -> Result<(), Error> {
     let failed = |error| Error::File { path: path.to_owned(), action: "written", error };
-    let dir = path.parent().unwrap_or(Path::new("."));
-    fs::create_dir_all(dir).map_err(failed)?;
-
-    // A temporary file is created with mode 0600.
-    let mut file = NamedTempFile::new_in(dir).map_err(failed)?;
-    file.write_all(text.as_bytes()).and_then(|()| file.as_file().sync_all()).map_err(failed)?;
-    file.persist(path).map_err(|failure| failed(failure.error))?;
-    Ok(())
+    fs::create_dir_all(parent_dir(path)).and_then(|()| replace(path, text.as_bytes(), SECRET)).map_err(failed)
 }

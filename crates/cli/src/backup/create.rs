@@ -16,7 +16,7 @@ use tempfile::NamedTempFile;
 use super::{BACKUP_ERROR, BackupFile, timestamp};
 use crate::args::{ClientArgs, ConsistencyArg, LONG_TIMEOUT};
 use crate::atomic_file::{
-    PRIVATE, parent_dir, private, remove_abandoned, suffixed, sync_parent_dir, temporary,
+    OWNER_ONLY, PRIVATE, persist, private, remove_abandoned, resolve, suffixed, temporary,
 };
 use crate::failure::Failure;
 use crate::output::{Io, human_size};
@@ -77,6 +77,7 @@ async fn receive(args: &CreateArgs, io: &mut Io<'_>) -> Result<BackupFile, Failu
     } else {
         // Fail before the server does any work.
         ensure_dir_exists(target)?;
+        regular_file(target)?;
         ensure_not_exists(target, *overwrite)?;
     }
 
@@ -106,7 +107,7 @@ async fn receive(args: &CreateArgs, io: &mut Io<'_>) -> Result<BackupFile, Failu
         if let Some(header) = header {
             let path = if is_dir { target.join(file_name(&header)) } else { target.clone() };
             ensure_not_exists(&path, *overwrite)?;
-            let part = open_exclusive(&suffixed(&path, PART))?;
+            let part = open_exclusive(&suffixed(&regular_file(&path)?, PART))?;
             write(&part, &head)?;
             in_progress = Some((BackupFile { path, bytes: head.len() as u64, header }, part));
         }
@@ -119,8 +120,7 @@ async fn receive(args: &CreateArgs, io: &mut Io<'_>) -> Result<BackupFile, Failu
     part.as_file().sync_all().map_err(|error| Failure::cannot_write(part.path(), error))?;
     // Another process may have created the file since.
     ensure_not_exists(path, *overwrite)?;
-    part.persist(path).map_err(|failure| Failure::cannot_write(path, failure.error))?;
-    sync_parent_dir(path).map_err(|error| Failure::cannot_write(parent_dir(path), error))?;
+    persist(part, &regular_file(path)?, PRIVATE).map_err(|error| Failure::cannot_write(path, error))?;
     Ok(stored)
 }
 
@@ -182,6 +182,14 @@ fn ensure_dir_exists(path: &Path) -> Result<(), Failure> {
     }
 }
 
+/// Returns the file to which `path` leads. Fails for a pipe or a device, which the rename would destroy.
+fn regular_file(path: &Path) -> Result<PathBuf, Failure> {
+    let file = resolve(path).map_err(|error| Failure::cannot_write(path, error))?;
+    file.ok_or_else(|| {
+        Failure::cannot_write(path, "it is not a regular file").hint("specify a file or a directory")
+    })
+}
+
 fn ensure_not_exists(path: &Path, overwrite: bool) -> Result<(), Failure> {
     if overwrite || path.symlink_metadata().is_err() {
         return Ok(());
@@ -208,7 +216,7 @@ fn open_exclusive(path: &Path) -> Result<NamedTempFile, Failure> {
         let opened = file.metadata().map_err(failed)?;
         let named = fs::symlink_metadata(path);
         if named.is_ok_and(|named| (named.dev(), named.ino()) == (opened.dev(), opened.ino())) {
-            file.set_permissions(Permissions::from_mode(PRIVATE)).map_err(failed)?;
+            file.set_permissions(Permissions::from_mode(OWNER_ONLY)).map_err(failed)?;
             file.set_len(0).map_err(failed)?;
             return temporary(file, path).map_err(failed);
         }

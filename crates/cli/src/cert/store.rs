@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use kvorum_certs::{CertAndKey, CertInfo, CertificateAuthority, Error, Role, Subject};
 
 use super::CERT_ERROR;
-use crate::atomic_file::{PRIVATE, replace};
+use crate::atomic_file::{Mode, PUBLIC, SECRET, replace};
 use crate::failure::Failure;
 
 /// Base name of the CA's files.
@@ -150,14 +150,14 @@ impl CertDir {
             None => self.ca.revoke(certificates, CA_DAYS),
         };
         let crl = crl.map_err(|error| failure(error.to_string()))?;
-        write(&path, &crl, 0o644)?;
+        write(&path, &crl, PUBLIC)?;
         Ok(path)
     }
 
     fn write_pair(&self, name: &str, pair: &CertAndKey) -> Result<(PathBuf, PathBuf), Failure> {
         let (certificate, key) = files(&self.dir, name);
-        write(&key, &pair.key, PRIVATE)?;
-        write(&certificate, &pair.certificate, 0o644)?;
+        write(&key, &pair.key, SECRET)?;
+        write(&certificate, &pair.certificate, PUBLIC)?;
         Ok((certificate, key))
     }
 }
@@ -185,8 +185,8 @@ fn read(path: &Path) -> Result<Option<String>, Failure> {
     }
 }
 
-fn write(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
-    replace(path, text, mode).map_err(|error| io_failure("write", path, &error))
+fn write(path: &Path, text: &str, mode: Mode) -> Result<(), Failure> {
+    replace(path, text.as_bytes(), mode).map_err(|error| io_failure("write", path, &error))
 }
 
 pub(super) fn failure(message: impl Into<String>) -> Failure {

@@ -10,7 +10,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use super::plan::Plan;
 use super::{DEFAULT_DIR, LOCAL_ERROR};
-use crate::atomic_file::{PRIVATE, replace};
+use crate::atomic_file::{SECRET, replace};
 use crate::failure::Failure;
 
 /// The file name, both in the cluster's directory and in each node's, where `serve` looks for it.
@@ -48,7 +48,7 @@ fn save(path: &Path, secret: &str) -> Result<(), Failure> {
     if fs::read_to_string(path).is_ok_and(|stored| stored.trim_end() == secret) {
         return Ok(());
     }
-    replace(path, &format!("{secret}\n"), PRIVATE).map_err(|error| io_failure("write", path, &error))
+    replace(path, format!("{secret}\n").as_bytes(), SECRET).map_err(|error| io_failure("write", path, &error))
 }
 
 fn io_failure(what: &str, path: &Path, error: &std::io::Error) -> Failure {

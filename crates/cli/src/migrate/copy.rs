@@ -4,8 +4,7 @@
 //! it has a lease, or the new cluster would expire leases on its own while it follows the old one. It only
 //! records which versions had one, and `kvorum restore` gives those a placeholder.
 //!
-//! `FILE.part` is the download, and `FILE.new` the rewritten snapshot. Both are removed when the command
-//! ends; `FILE` appears only when complete.
+//! The download and the rewritten snapshot are temporary files beside `FILE`, which appears only when complete.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -17,7 +16,7 @@ use tokio::task::yield_now;
 
 use super::download::{invalid_snapshot, open_snapshot, receive};
 use super::endpoint::{OLD_CLUSTER, Side};
-use crate::atomic_file::{private, suffixed, temporary};
+use crate::atomic_file::{PRIVATE, create_temporary, persist};
 use crate::failure::Failure;
 use crate::output::{Io, human_size, shell_quote_path};
 
@@ -60,22 +59,19 @@ pub(super) async fn save(old: &Side, path: &Path, io: &mut Io<'_>) -> Result<Sav
         return Err(Failure::failed("output", message).hint("remove it, or specify another file"));
     }
     io.stage("copying the old cluster");
-    let download = create_temp_file(path, "part")?;
+    let download = create_temp_file(path)?;
     receive(old, download.as_file(), download.path(), io).await?;
     io.stage("removing leases from the snapshot");
-    let rewritten = create_temp_file(path, "new")?;
+    let rewritten = create_temp_file(path)?;
     let revision = without_leases(&download, &rewritten).await?;
     let bytes =
         rewritten.as_file().metadata().map_err(|error| Failure::cannot_write(rewritten.path(), error))?.len();
-    rewritten.as_file().sync_all().map_err(|error| Failure::cannot_write(path, error))?;
-    rewritten.persist(path).map_err(|failure| Failure::cannot_write(path, failure.error))?;
+    persist(rewritten, path, PRIVATE).map_err(|error| Failure::cannot_write(path, error))?;
     Ok(Saved { path: path.to_owned(), revision, bytes })
 }
 
-fn create_temp_file(target: &Path, extension: &str) -> Result<NamedTempFile, Failure> {
-    let path = suffixed(target, extension);
-    let file = private().read(true).truncate(true).open(&path);
-    file.and_then(|file| temporary(file, &path)).map_err(|error| Failure::cannot_write(&path, error))
+fn create_temp_file(target: &Path) -> Result<NamedTempFile, Failure> {
+    create_temporary(target, PRIVATE).map_err(|error| Failure::cannot_write(target, error))
 }
 
 /// Returns another handle to the same file.
@@ -162,7 +158,7 @@ mod tests {
     async fn copy_keeps_everything_except_leases() {
         let dir = tempfile::tempdir().unwrap();
         let target = dir.path().join("copy");
-        let [download, rewritten] = ["part", "new"].map(|end| create_temp_file(&target, end).unwrap());
+        let [download, rewritten] = [(); 2].map(|()| create_temp_file(&target).unwrap());
         write_snapshot(handle(&download).unwrap());
         assert_eq!(without_leases(&download, &rewritten).await.unwrap(), 5);
 
