@@ -354,27 +354,33 @@ async function differences(params, from, to, newest, signal) {
   return { rows, isComplete: isComplete && bytes <= MAX_BYTES };
 }
 
-// Returns whether each row needs a revision of its own: Kubernetes' informers can miss all but one object of a revision.
-async function needsOnePerRevision(rows, signal) {
-  if (rows.length < 2) return false;
-  if (rows.some(({ name }) => decodeKey(name).startsWith(KUBERNETES_REGISTRY))) return true;
-
-  for (const prefix of [KUBERNETES_COMPACTION_KEY, KUBERNETES_REGISTRY]) {
-    const { data, error } = await get(`/v1/kv?prefix=${prefix}&limit=1&keys_only=true`, { signal });
-    if (error && error.code !== 'permission_denied') throw error;
-    if (data?.items?.length) return true;
-  }
-  return false;
+// Returns whether the user can see a key with the prefix.
+async function hasKeys(prefix, signal) {
+  const { data, error } = await get(`/v1/kv?prefix=${prefix}&limit=1&keys_only=true`, { signal });
+  if (error && error.code !== 'permission_denied') throw error;
+  return Boolean(data?.items?.length);
 }
 
-// Returns `{ user, prefix, checked, includesExpired, isOnePerRevision, rows }`, with the rows in write order. `checked`
-// is the revision up to which deletions are known.
-const planOf = ({ prefix, unleased }, checked, rows, isOnePerRevision) => ({
+// Returns the prefix of Kubernetes' keys, or '' if no row has it. Each of them needs a revision of its own, because
+// informers can miss all but one object of a revision.
+async function kubernetesPrefix(rows, signal) {
+  const occurs = (prefix) => rows.some(({ name }) => decodeKey(name).startsWith(prefix));
+  // Any prefix of kube-apiserver starts with a slash.
+  if (rows.length < 2 || !occurs('/')) return '';
+
+  if ((await hasKeys(KUBERNETES_COMPACTION_KEY, signal)) && !(await hasKeys(KUBERNETES_REGISTRY, signal))) return '/';
+  return occurs(KUBERNETES_REGISTRY) ? KUBERNETES_REGISTRY : '';
+}
+
+// Returns `{ user, prefix, checked, includesExpired, isOnePerRevision, splitPrefix, rows }`, with the rows in write
+// order. `checked` is the revision up to which deletions are known.
+const planOf = ({ prefix, unleased }, checked, rows, splitPrefix) => ({
   user: session.user,
   prefix,
   checked,
   includesExpired: unleased,
-  isOnePerRevision,
+  isOnePerRevision: Boolean(splitPrefix),
+  splitPrefix,
   rows: rows
     .map(({ name, key, old, then, isExpired }) => ({
       name,
@@ -468,11 +474,14 @@ async function write(plan) {
 
   const all = plan.rows.length;
   let done = 0;
-  let limit = plan.isOnePerRevision ? 1 : MAX_KEYS;
+  let limit = MAX_KEYS;
+  // A plan that an earlier release has stored has no prefix, and splits all keys.
+  const isSplit = ({ name }) => plan.isOnePerRevision && decodeKey(name).startsWith(plan.splitPrefix ?? '');
   try {
     while (plan.rows.length) {
       // Recreate leased keys one at a time: lock waiters that shared a create revision would all be first in the queue.
-      const length = Math.min(limit, plan.rows.filter((row) => !queuePosition(row)).length) || 1;
+      const single = plan.rows.findIndex((row) => queuePosition(row) || isSplit(row));
+      const length = Math.min(limit, single < 0 ? plan.rows.length : single) || 1;
       try {
         done += await writeBatch(plan, length);
       } catch (error) {
@@ -624,7 +633,7 @@ async function showComparison(box, params, signal, refresh) {
   const pending = rows.filter(({ state }) => !state);
   // Disallow undo to a time before the history starts, which could delete the whole prefix.
   const isEarly = wanted < oldest;
-  const plan = planOf(params, newest, pending, await needsOnePerRevision(pending, signal));
+  const plan = planOf(params, newest, pending, await kubernetesPrefix(pending, signal));
   const fits = new Blob([JSON.stringify(plan)]).size <= MAX_PLAN_BYTES;
 
   const onclick = () =>

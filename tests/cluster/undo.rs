@@ -93,6 +93,7 @@ async fn undo_restores_prefix_without_overwriting_concurrent_writes() {
 #[derive(Deserialize)]
 struct SharedCase {
     name: String,
+    prefix: Option<String>,
     before: Vec<String>,
     mistake: Vec<String>,
     after: Vec<String>,
@@ -132,7 +133,8 @@ async fn undo_passes_the_cases_that_it_shares_with_the_console() {
         let until = run_steps(&cli, &case.mistake, lease).await.to_string();
         let start = run_steps(&cli, &case.after, lease).await;
 
-        let mut undo = vec!["undo", "k/", "--since", &since, "--until", &until, "--yes"];
+        let prefix = case.prefix.as_deref().unwrap_or("k/");
+        let mut undo = vec!["undo", prefix, "--since", &since, "--until", &until, "--yes"];
         undo.extend(case.options.iter().map(String::as_str));
         cli.ok(&undo).await;
 
@@ -429,7 +431,7 @@ async fn printed_undo_command_works_after_a_failover() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bulk_commands_change_one_key_per_revision_on_a_store_that_serves_kubernetes() {
+async fn bulk_commands_split_only_the_keys_of_kubernetes() {
     let cluster = Builder::new().bootstrap(1).await;
     let operator = Operator::new();
     let client = Client::builder().endpoints([cluster.addr(1)]).build().unwrap();
@@ -453,15 +455,34 @@ async fn bulk_commands_change_one_key_per_revision_on_a_store_that_serves_kubern
     expect(&import("/k8s/"), &[3]).await;
     let undo = expect("kvorum del --prefix /k8s/ --one-per-revision", &[1; 3]).await.unwrap();
     expect(&undo, &[3]).await;
-    for sign in ["compact_rev_key", "/registry/namespaces/default"] {
-        expect(&format!("kvorum put {sign} v"), &[1]).await;
-        expect(&import("/k8s/"), &[1; 3]).await;
-        let undo = expect("kvorum del --prefix /k8s/", &[1; 3]).await.unwrap();
-        expect(&undo, &[1; 3]).await;
-        expect(&format!("kvorum del {sign}"), &[1]).await;
+    let stores: [(&[&str], &str, &[usize]); 4] = [
+        (&["compact_rev_key"], "/k8s/", &[1; 3]),
+        (&["compact_rev_key"], "config/", &[3]),
+        (&["/registry/web1"], "config/", &[3]),
+        (&["/registry/web1", "compact_rev_key"], "/k8s/", &[3]),
+    ];
+    for (signs, prefix, revisions) in stores {
+        for sign in signs {
+            expect(&format!("kvorum put {sign} v"), &[1]).await;
+        }
+        expect(&import(prefix), revisions).await;
+        let undo = expect(&format!("kvorum del --prefix {prefix}"), revisions).await.unwrap();
+        expect(&undo, revisions).await;
+        for sign in signs {
+            expect(&format!("kvorum del {sign}"), &[1]).await;
+        }
     }
+    expect("kvorum del --prefix config/", &[3]).await;
+
     // Only the keys that are to be written reveal Kubernetes here.
     expect(&import("/registry/"), &[1; 3]).await;
     let undo = expect("kvorum del --prefix / --one-per-revision=false", &[6]).await.unwrap();
-    expect(&undo, &[1; 6]).await;
+    expect(&undo, &[3, 1, 1, 1]).await;
+
+    // The keys on either side of Kubernetes' stay together.
+    let mixed = r#"printf '{"key":"/%s","value":"v"}\n' a b registry/a registry/b y z | kvorum import"#;
+    expect(mixed, &[2, 1, 1, 2]).await;
+    let before = cluster.converge().await.revision;
+    assert!(operator.ok("kvorum del --prefix /", &cluster).await.contains("not atomic"));
+    assert_eq!(cluster.converge().await.revision, before + 5);
 }

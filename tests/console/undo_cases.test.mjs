@@ -38,9 +38,9 @@ async function allKeys() {
 }
 
 // Opens a comparison, and undoes it if the page offers to. `whileConfirming` runs between the preview and the writes.
-function undo(from, to, options, whileConfirming = () => {}) {
+function undo(from, to, options, { prefix = 'k/', whileConfirming = () => {} }) {
   const checkboxes = options.map((option) => `&${CHECKBOXES[option]}`).join('');
-  return withPage(cluster, `#/history?prefix=k/&from=${from}&to=${to}${checkboxes}`, async (page) => {
+  return withPage(cluster, `#/history?prefix=${prefix}&from=${from}&to=${to}${checkboxes}`, async (page) => {
     await allowWriting(page);
     await waitForText(page, `From revision ${from} `);
     const [label] = /Undo \d+ changes?/.exec(await textOf(page)) ?? [];
@@ -53,7 +53,7 @@ function undo(from, to, options, whileConfirming = () => {}) {
   }, { expectedErrors });
 }
 
-for (const { name, options, expected, revisions, ...steps } of cases) {
+for (const { name, prefix, options, expected, revisions, ...steps } of cases) {
   test(name, async () => {
     await remove({ prefix: '' });
     const lease = await cluster.lease(300);
@@ -61,7 +61,7 @@ for (const { name, options, expected, revisions, ...steps } of cases) {
     const to = await runSteps(steps.mistake, lease);
     const start = await runSteps(steps.after, lease);
 
-    await undo(from, to, options);
+    await undo(from, to, options, { prefix });
 
     assert.deepEqual(await allKeys(), expected);
     assert.equal(await revision(), start + revisions);
@@ -75,7 +75,7 @@ test('key whose lease expires after the preview is restored only on request', as
     const from = await runSteps(['put k/a old lease'], lease);
     const to = await runSteps(['del k/a'], lease);
 
-    await undo(from, to, [option], () => runSteps(['revoke'], lease));
+    await undo(from, to, [option], { whileConfirming: () => runSteps(['revoke'], lease) });
 
     assert.deepEqual(await allKeys(), expected, option);
   }

@@ -21,7 +21,7 @@ use serde_json::json;
 
 use crate::args::{ClientArgs, LONG_TIMEOUT, help};
 use crate::failure::Failure;
-use crate::one_per_revision::{self, OnePerRevision, is_kubernetes_key};
+use crate::one_per_revision::{self, OnePerRevision};
 use crate::output::{Io, Object, pluralize};
 use json_lines::LineSource;
 
@@ -156,7 +156,8 @@ async fn run<S: Source>(
     io: &mut Io<'_>,
 ) -> Result<ImportProgress, Failure> {
     let mut imported = ImportProgress { line: skipped, ..ImportProgress::default() };
-    let mut is_one_per_revision = one_per_revision.resolve(client, false).await?;
+    let split = one_per_revision.resolve(client).await?;
+    let mut needs_notice = !io.is_json();
 
     io.stage_on_terminal("importing");
     let mut batch = Batch::default();
@@ -166,23 +167,19 @@ async fn run<S: Source>(
         match source.next(io) {
             Ok(Some(record)) => {
                 let (started, from) = *first.get_or_insert_with(|| (Instant::now(), source.fraction_read()));
-                if !batch.has_capacity_for(&record) {
+                let is_split = split.contains(&record.key);
+                if is_split != batch.is_split || !batch.has_capacity_for(&record) {
                     if let Err(failure) = batch.send(client, S::UNIT, &mut imported).await {
                         break Err(failure);
                     }
                     io.detail(&progress(imported.keys, from.zip(source.fraction_read()), started.elapsed()));
                 }
 
-                // From the first key of Kubernetes on, each key gets its own revision, unless the user chose otherwise.
-                if !is_one_per_revision && is_kubernetes_key(&record.key) {
-                    is_one_per_revision = one_per_revision.resolve(client, true).await?;
+                if is_split && needs_notice {
+                    needs_notice = false;
+                    io.notice(one_per_revision::NOTICE);
                 }
-                if is_one_per_revision && batch.max_keys != Some(1) {
-                    batch.max_keys = Some(1);
-                    if !io.is_json() {
-                        io.notice(one_per_revision::NOTICE);
-                    }
-                }
+                batch.is_split = is_split;
                 batch.push(record);
             }
             // Import what was read before an error too, so that the user can resume at the failing line.
@@ -240,8 +237,9 @@ struct Batch {
     /// A transaction cannot put a key twice.
     keys: HashSet<Bytes>,
     bytes: usize,
-    /// The number of keys per transaction, if `--one-per-revision` or the cluster's `max_txn_ops` does not allow
-    /// a whole batch.
+    /// Whether each of the keys gets its own revision.
+    is_split: bool,
+    /// The number of keys per transaction, if the cluster's `max_txn_ops` does not allow a whole batch.
     max_keys: Option<usize>,
 }
 
@@ -271,7 +269,7 @@ impl Batch {
         self.bytes = 0;
 
         let mut rest = records.as_slice();
-        let mut size = self.max_keys.unwrap_or(BATCH_KEYS);
+        let mut size = if self.is_split { 1 } else { self.max_keys.unwrap_or(BATCH_KEYS) };
         while let (part @ [.., last], later) = rest.split_at(size.min(rest.len())) {
             match put_all(client, part).await {
                 Ok(revision) => {

@@ -21,7 +21,7 @@ use crate::args::{
 use crate::atomic_file::{PRIVATE, replace};
 use crate::failure::{Exit, Failure};
 use crate::history::ReusableOptions;
-use crate::one_per_revision::{self, OnePerRevision, is_kubernetes_key};
+use crate::one_per_revision::{self, OnePerRevision, SplitKeys};
 use crate::output::{Io, Object, cell, escape, is_text, item_json};
 use crate::scan;
 use crate::signals::StopSignals;
@@ -285,8 +285,8 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     }
 
     // Kubernetes needs one revision per key, so its keys are not deleted atomically.
-    let one_per_revision =
-        args.prefix && args.one_per_revision.resolve(&client, is_kubernetes_key(&key)).await?;
+    let split = if args.prefix { args.one_per_revision.resolve(&client).await? } else { SplitKeys::NONE };
+    let one_per_revision = split.overlaps(&client, &key).await?;
     if one_per_revision && args.idempotency_key.is_some() {
         return Err(Failure::usage("--idempotency-key needs one write, but each key gets its own revision")
             .hint("omit it, or add --one-per-revision=false unless Kubernetes watches these keys"));
@@ -299,8 +299,7 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let undo_options = args.repeated.with_cluster(&args.client.connection, &client);
     let mut first_revision = None;
     let Deleted { revision, deleted } = if args.chunked || one_per_revision {
-        let deletion =
-            ChunkedDeletion { client: &client, prefix: &key, one_per_revision, compacts: args.compact };
+        let deletion = ChunkedDeletion { client: &client, prefix: &key, split, compacts: args.compact };
         let progress = deletion.run(&mut StopSignals::new()?, &undo_options, io).await?;
         first_revision = progress.revisions.map(|revisions| *revisions.start());
         Deleted { revision: progress.store_revision, deleted: progress.deleted }

@@ -1,12 +1,14 @@
-//! Decides whether a command that changes many keys gives each its own revision.
+//! Decides which keys get a revision of their own when a command changes many.
 //!
 //! Kubernetes assumes one object per revision. When kube-apiserver ends a slow watch, the informer resumes after the
-//! revision of its last event, and so misses the rest of that revision without noticing.
+//! revision of its last event, and so misses the rest of that revision without noticing. Other keys need no such care.
 
 use kvorum_client::{Client, Error, ListOptions, Range};
 
 /// kube-apiserver's default `--etcd-prefix`.
 const REGISTRY: &str = "/registry/";
+/// kube-apiserver starts any other prefix with this too.
+const ROOT: &str = "/";
 /// The key that kube-apiserver writes at each compaction, whatever its prefix is.
 const COMPACTION_KEY: &str = "compact_rev_key";
 
@@ -14,38 +16,86 @@ const COMPACTION_KEY: &str = "compact_rev_key";
 pub(crate) const NOTICE: &str =
     "not atomic: each key gets its own revision, as Kubernetes requires (see --one-per-revision)";
 
-/// Returns whether `key` is under Kubernetes' default prefix.
-pub(crate) fn is_kubernetes_key(key: &[u8]) -> bool {
-    key.starts_with(REGISTRY.as_bytes())
-}
-
 /// The option that overrides the decision.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct OnePerRevision {
-    /// Change one key per revision, which is slower and not atomic [default: only if the store serves Kubernetes]
+    /// Change one key per revision, which is slower and not atomic [default: only for the keys of Kubernetes]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     one_per_revision: Option<bool>,
 }
 
 impl OnePerRevision {
-    /// Returns whether each changed key gets its own revision. `has_kubernetes_key` says whether one of
-    /// them is known to be Kubernetes', which decides even if those are all deleted, or hidden from this user.
+    /// Returns the keys that get a revision of their own.
     ///
     /// # Errors
     /// Any [`Error`] of a read, except [`Error::PermissionDenied`].
-    pub(crate) async fn resolve(self, client: &Client, has_kubernetes_key: bool) -> Result<bool, Error> {
-        if let Some(choice) = self.one_per_revision.or(has_kubernetes_key.then_some(true)) {
-            return Ok(choice);
+    pub(crate) async fn resolve(self, client: &Client) -> Result<SplitKeys, Error> {
+        if let Some(choice) = self.one_per_revision {
+            return Ok(if choice { SplitKeys::ALL } else { SplitKeys::NONE });
         }
-        for prefix in [COMPACTION_KEY, REGISTRY] {
-            let range = Range::Prefix(prefix.into());
-            let options = ListOptions { range, limit: Some(1), keys_only: true, ..ListOptions::default() };
-            match client.list(&options, None).await {
-                Ok(page) if !page.items.is_empty() => return Ok(true),
-                Ok(_) | Err(Error::PermissionDenied { .. }) => {}
-                Err(error) => return Err(error),
+        let has_other_prefix = has_keys(client, COMPACTION_KEY).await? && !has_keys(client, REGISTRY).await?;
+        Ok(SplitKeys { prefix: Some(if has_other_prefix { ROOT } else { REGISTRY }) })
+    }
+}
+
+/// The keys that each get a revision of their own.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SplitKeys {
+    prefix: Option<&'static str>,
+}
+
+impl SplitKeys {
+    pub(crate) const ALL: Self = Self { prefix: Some("") };
+    pub(crate) const NONE: Self = Self { prefix: None };
+
+    pub(crate) fn contains(self, key: &[u8]) -> bool {
+        self.prefix.is_some_and(|prefix| key.starts_with(prefix.as_bytes()))
+    }
+
+    /// Returns whether deleting `prefix` may delete one of the keys.
+    ///
+    /// # Errors
+    /// Any [`Error`] of a read, except [`Error::PermissionDenied`].
+    pub(crate) async fn overlaps(self, client: &Client, prefix: &[u8]) -> Result<bool, Error> {
+        if self.contains(prefix) {
+            return Ok(true);
+        }
+        match self.prefix {
+            Some(longer) if longer.as_bytes().starts_with(prefix) => has_keys(client, longer).await,
+            Some(_) | None => Ok(false),
+        }
+    }
+}
+
+/// Records which prefixes occur among a command's keys, before it is known which keys are split.
+#[derive(Debug, Default, Clone, Copy)]
+pub(crate) struct SeenPrefixes {
+    /// The longest of the prefixes that [`SplitKeys`] can have. Each starts with the shorter ones.
+    longest: &'static str,
+}
+
+impl SeenPrefixes {
+    pub(crate) fn add(&mut self, key: &[u8]) {
+        for prefix in [ROOT, REGISTRY] {
+            if prefix.len() > self.longest.len() && key.starts_with(prefix.as_bytes()) {
+                self.longest = prefix;
             }
         }
-        Ok(false)
+    }
+
+    /// Returns whether one of the added keys is in `split`.
+    pub(crate) fn has_any(self, split: SplitKeys) -> bool {
+        split.contains(self.longest.as_bytes())
+    }
+}
+
+/// Returns whether this user can see a key with `prefix`.
+async fn has_keys(client: &Client, prefix: &'static str) -> Result<bool, Error> {
+    let range = Range::Prefix(prefix.into());
+    let options = ListOptions { range, limit: Some(1), keys_only: true, ..ListOptions::default() };
+    match client.list(&options, None).await {
+        Ok(page) => Ok(!page.items.is_empty()),
+        Err(Error::PermissionDenied { .. }) => Ok(false),
+        Err(error) => Err(error),
     }
 }

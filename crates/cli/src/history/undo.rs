@@ -25,7 +25,7 @@ use super::undo_writer::{UNCERTAIN, Writer, WrittenBatch, uncertain};
 use super::{ArchiveArgs, StoredState, changes};
 use crate::args::{ClientArgs, help};
 use crate::failure::{Exit, Failure};
-use crate::one_per_revision::{self, OnePerRevision, is_kubernetes_key};
+use crate::one_per_revision::{self, OnePerRevision, SeenPrefixes};
 use crate::output::{Io, Object, Streams, pluralize};
 use crate::signals::StopSignals;
 use crate::time_spec::{PointInTime, parse_point_in_time};
@@ -234,8 +234,10 @@ pub(crate) async fn undo(args: UndoArgs, io: &mut Io<'_>) -> Result<(), Failure>
 
     // One revision per key is not atomic, so the user must learn of it before confirming.
     let mut writer = Writer::new(&spec);
-    writer.one_per_revision =
-        count > 1 && args.one_per_revision.resolve(&spec.client, preview.has_kubernetes_key).await?;
+    if count > 1 {
+        writer.split = args.one_per_revision.resolve(&spec.client).await?;
+    }
+    writer.one_per_revision = preview.prefixes.has_any(writer.split);
     if writer.one_per_revision {
         announce_one_per_revision(draft.as_ref(), io)?;
     }
@@ -292,8 +294,8 @@ struct Preview {
     /// Has the counts of the planned changes.
     printer: Printer,
     skipped: Skipped,
-    /// Whether one of the planned changes is to a key of Kubernetes.
-    has_kubernetes_key: bool,
+    /// The prefixes of the planned changes that may be Kubernetes'.
+    prefixes: SeenPrefixes,
 }
 
 /// Prints the planned changes and the skipped keys, and adds the changes to `draft`.
@@ -312,9 +314,11 @@ async fn preview(
     Printer::begin(io, &spec.now, &spec.past)?;
 
     // Print and record one batch at a time, so that the values need not all fit in memory.
-    let mut has_kubernetes_key = false;
+    let mut prefixes = SeenPrefixes::default();
     while let Some(batch) = planner.next().await? {
-        has_kubernetes_key |= batch.selected.iter().any(|it| is_kubernetes_key(&it.key));
+        for difference in &batch.selected {
+            prefixes.add(&difference.key);
+        }
         printer.print(io, &batch.selected)?;
         Printer::print_leased(io, &batch.leased)?;
         if let Some(draft) = &mut draft {
@@ -330,7 +334,7 @@ async fn preview(
         print_skipped(&skipped, io)?;
         print_preview_notices(spec, printer.count(), &skipped, io)?;
     }
-    Ok(Preview { printer, skipped, has_kubernetes_key })
+    Ok(Preview { printer, skipped, prefixes })
 }
 
 /// Prints how many changes are planned, and how many of them were not listed.

@@ -23,6 +23,7 @@ use super::deletions::Deletions;
 use super::state::current_revision;
 use super::undo_selection::{KeySample, UndoSpec};
 use crate::failure::Failure;
+use crate::one_per_revision::SplitKeys;
 
 /// Maximum keys per transaction. The cluster retains a response of this size, so a retry can recover it if it
 /// is lost.
@@ -106,7 +107,9 @@ pub(super) struct Writer<'a> {
     deletions: Deletions<'a>,
     /// Fails before the first write if a compaction may hide deletions since the preview.
     pub(super) stops_if_uncertain: bool,
-    /// Gives each key its own revision.
+    /// The keys that each get their own revision.
+    pub(super) split: SplitKeys,
+    /// Whether the undo changes any of those.
     pub(super) one_per_revision: bool,
     pub(super) batches: Vec<WrittenBatch>,
     /// Keys that were concurrently written, or whose lease expired during the undo.
@@ -123,6 +126,7 @@ impl<'a> Writer<'a> {
             size: TxnSize::default(),
             deletions: Deletions::new(&spec.client, &spec.keys.key, spec.now.revision()),
             stops_if_uncertain: false,
+            split: SplitKeys::NONE,
             one_per_revision: false,
             batches: Vec::new(),
             conflicts: KeySample::default(),
@@ -156,7 +160,7 @@ impl<'a> Writer<'a> {
     pub(super) fn fits(&self, difference: &Difference) -> bool {
         let mut size = self.size;
         size.add(difference);
-        size.is_exclusive |= self.one_per_revision;
+        size.is_exclusive |= self.split.contains(&difference.key);
         !size.exceeds_transaction()
     }
 
@@ -164,6 +168,7 @@ impl<'a> Writer<'a> {
     pub(super) async fn add(&mut self, difference: Difference) -> Result<(), Failure> {
         let lease_expired = self.spec.lease_expired(&difference).await?;
         self.size.add(&difference);
+        self.size.is_exclusive |= self.split.contains(&difference.key);
         let Difference { key, from, to } = difference;
         let past = to.map(|item| {
             let lease = if lease_expired { None } else { item.lease };

@@ -13,6 +13,7 @@ use serde_json::json;
 use super::delete_range;
 use crate::failure::Failure;
 use crate::history::ReusableOptions;
+use crate::one_per_revision::SplitKeys;
 use crate::output::Io;
 use crate::signals::{StopSignal, StopSignals};
 
@@ -32,7 +33,7 @@ const MAX_RETRIES: u32 = 3;
 pub(super) struct ChunkedDeletion<'a> {
     pub(super) client: &'a Client,
     pub(super) prefix: &'a Bytes,
-    pub(super) one_per_revision: bool,
+    pub(super) split: SplitKeys,
     /// Whether to free the keys' disk space on the way.
     pub(super) compacts: bool,
 }
@@ -181,10 +182,10 @@ impl ChunkedDeletion<'_> {
         deleted_before: u64,
         should_halt: impl Fn(&Progress) -> Option<Halt>,
     ) -> Result<(), Halt> {
-        // Send the page as one chunk, or as concurrent single keys if each needs its own revision.
-        let chunk_keys = if self.one_per_revision { 1 } else { usize::MAX };
-        let max_in_flight = if self.one_per_revision { MAX_KEYS_IN_FLIGHT } else { 1 };
-        let mut unsent: Vec<_> = page.chunks(chunk_keys).rev().collect();
+        // Send the keys that need their own revision singly and concurrently, and each run of others as one chunk.
+        let is_split = |item: &Item| self.split.contains(&item.key);
+        let max_in_flight = if page.iter().any(is_split) { MAX_KEYS_IN_FLIGHT } else { 1 };
+        let mut unsent: Vec<_> = page.chunk_by(|one, next| !is_split(one) && !is_split(next)).rev().collect();
         let mut in_flight = FuturesUnordered::new();
         let mut halt = None;
 
@@ -325,7 +326,7 @@ mod tests {
         .await;
         let client = Client::builder().endpoints([node.addr()]).build().unwrap();
         let deletion =
-            ChunkedDeletion { client: &client, prefix: &"p/".into(), one_per_revision: true, compacts: true };
+            ChunkedDeletion { client: &client, prefix: &"p/".into(), split: SplitKeys::ALL, compacts: true };
         let mut captured = Captured::default();
         let result = deletion
             .run(&mut StopSignals::scripted(signals), &ReusableOptions::default(), &mut captured.io())
