@@ -86,6 +86,8 @@ mod peers;
 #[cfg(test)]
 mod printed_text;
 #[cfg(test)]
+mod prefixes;
+#[cfg(test)]
 mod raft_safety;
 #[cfg(test)]
 mod readiness;

@@ -10,6 +10,7 @@ use crate::args::{ClientArgs, bytes, help};
 use crate::credential_args::NewPasswordArgs;
 use crate::failure::{Exit, Failure};
 use crate::output::Io;
+use crate::prefix::select;
 
 /// The name of the superuser, who exists while authentication is enabled, and of the role with all
 /// permissions.
@@ -140,7 +141,7 @@ pub(crate) async fn auth(action: AuthAction, io: &mut Io<'_>) -> Result<(), Fail
                 PermissionArg::Read => PermissionType::Read,
                 PermissionArg::Write => PermissionType::Write,
             };
-            let keys = if prefix { Range::Prefix(bytes(key)) } else { Range::Key(bytes(key)) };
+            let keys = select(bytes(key), prefix, io);
             let found = client.client()?.auth_can(&name, permission, &keys).await?;
             let text = match found.roles.as_slice() {
                 _ if !found.allowed => "no".to_owned(),

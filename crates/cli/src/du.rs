@@ -11,6 +11,7 @@ use serde_json::json;
 use crate::args::{ClientArgs, ConsistencyArg, bytes, help};
 use crate::failure::Failure;
 use crate::output::{Io, Object, escape, human_size, pluralize};
+use crate::prefix::PrefixOption;
 
 pub(crate) const HELP: &str = help!(
     "  kvorum du
@@ -32,6 +33,8 @@ whole prefix."
 pub struct DuArgs {
     /// Measure the keys with this prefix; all keys if omitted
     prefix: Option<OsString>,
+    #[command(flatten)]
+    prefix_option: PrefixOption,
     /// The number of levels below the prefix to group by
     #[arg(long, short, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=1_000))]
     depth: u64,
@@ -51,7 +54,7 @@ pub struct DuArgs {
 pub(crate) async fn du(args: DuArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
     let options = UsageOptions {
-        prefix: args.prefix.map_or_default(bytes),
+        prefix: args.prefix_option.or_argument(args.prefix)?.unwrap_or_default(),
         separator: Some(bytes(args.separator)),
         depth: Some(args.depth),
         consistency: args.consistency.into(),

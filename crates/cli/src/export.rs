@@ -17,11 +17,12 @@ use clap::Args;
 use kvorum_client::{Client, ErrorCode, Item, ListOptions, Range, Scan};
 use serde_json::json;
 
-use crate::args::{ClientArgs, bytes, help};
+use crate::args::{ClientArgs, help};
 use crate::atomic_file::{PRIVATE, Replacement, resolve};
 use crate::failure::{Exit, Failure};
 use crate::lock::is_lock_key;
 use crate::output::{Io, Object, escape, key_json};
+use crate::prefix::{self, PrefixOption};
 use crate::signals::StopSignals;
 
 pub(crate) const HELP: &str = help!(
@@ -40,10 +41,13 @@ Keys that are corrupt on all nodes are omitted and reported; the exit code is th
 
 /// Arguments of `export`.
 #[derive(Debug, Args)]
+#[command(mut_arg(prefix::OPTION, |option| option.hide(false)))]
 pub struct ExportArgs {
-    /// Export only keys with this prefix
-    #[arg(long, value_name = "PREFIX")]
+    /// With --prefix: export only the keys that start with this
+    #[arg(value_name = "KEY", requires = prefix::OPTION)]
     prefix: Option<OsString>,
+    #[command(flatten)]
+    prefix_option: PrefixOption,
     /// Write to this file instead of standard output
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
@@ -82,7 +86,7 @@ struct Gap {
 }
 
 pub(crate) async fn export(args: ExportArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    let range = args.prefix.map_or(Range::All, |prefix| Range::Prefix(bytes(prefix)));
+    let range = args.prefix_option.or_argument(args.prefix)?.map_or(Range::All, Range::Prefix);
     let options = ListOptions { range, revision: args.revision, ..ListOptions::default() };
     let client = args.client.client()?;
     let scan = client.scan(options);

@@ -23,6 +23,7 @@ use crate::failure::{Exit, Failure};
 use crate::history::ReusableOptions;
 use crate::one_per_revision::{self, OnePerRevision, SplitKeys};
 use crate::output::{Io, Object, cell, escape, is_text, item_json};
+use crate::prefix::hint_if_slash;
 use crate::scan;
 use crate::signals::StopSignals;
 
@@ -244,6 +245,7 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         let Some(hint) = prefix_hint(&key) else { return Err(failure) };
         return Err(failure.hint(hint));
     };
+    hint_if_slash(&key, io);
 
     // A value that is written to a file is not printed too.
     if let Some(path) = &args.write_to {
@@ -282,6 +284,9 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let key = bytes(args.key);
     if args.prefix && key.is_empty() && !args.yes {
         confirm_deleting_everything(&args.client, &client, io)?;
+    }
+    if !args.prefix {
+        hint_if_slash(&key, io);
     }
 
     // Kubernetes needs one revision per key, so its keys are not deleted atomically.
@@ -322,9 +327,10 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         [&escape(&key), &deleted, &revision],
     )?;
 
-    // Help with the two likely mistakes: a forgotten `--prefix`, and a prefix that matched too much.
+    // Help with the two likely mistakes: a wildcard, and a prefix that matched too much.
     if deleted == 0
         && !args.prefix
+        && key.ends_with(b"*")
         && !io.is_json()
         && let Some(hint) = prefix_hint(&key)
     {

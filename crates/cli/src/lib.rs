@@ -34,6 +34,7 @@ mod man;
 mod migrate;
 mod one_per_revision;
 mod output;
+mod prefix;
 mod prompt;
 mod quota;
 mod role;

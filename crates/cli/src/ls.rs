@@ -10,6 +10,7 @@ use serde_json::json;
 use crate::args::{ClientArgs, ConsistencyArg, Format, bytes, help};
 use crate::failure::Failure;
 use crate::output::{Io, Object, escape};
+use crate::prefix::PrefixOption;
 
 pub(crate) const HELP: &str = help!(
     "  kvorum ls
@@ -26,6 +27,8 @@ which ends with the separator. To list all levels, or values, use `kvorum scan`.
 pub struct LsArgs {
     /// List the names with this prefix; the top level if omitted
     prefix: Option<OsString>,
+    #[command(flatten)]
+    prefix_option: PrefixOption,
     /// The text that separates two levels
     #[arg(long, value_name = "TEXT", default_value = "/")]
     separator: OsString,
@@ -43,7 +46,7 @@ pub(crate) async fn ls(args: LsArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
     let separator = bytes(args.separator);
     let options = ListOptions {
-        range: args.prefix.map_or(Range::All, |prefix| Range::Prefix(bytes(prefix))),
+        range: args.prefix_option.or_argument(args.prefix)?.map_or(Range::All, Range::Prefix),
         limit: None,
         keys_only: true,
         revision: args.revision,

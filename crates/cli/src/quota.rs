@@ -6,9 +6,10 @@ use clap::Subcommand;
 use kvorum_client::{ErrorCode, Quota};
 use serde_json::json;
 
-use crate::args::{ClientArgs, bytes, help};
+use crate::args::{ClientArgs, help};
 use crate::failure::{Exit, Failure};
 use crate::output::{Io, Object, escape, human_size};
+use crate::prefix::PrefixOption;
 
 pub(crate) const HELP: &str = help!(
     "  kvorum quota set /team-a/ 1GiB
@@ -38,6 +39,8 @@ pub enum QuotaAction {
     Set {
         /// The key prefix
         prefix: OsString,
+        #[command(flatten)]
+        prefix_option: PrefixOption,
         /// The limit, in bytes or with a unit: KiB, MiB, GiB or TiB
         #[arg(value_name = "SIZE", value_parser = kvorum_units::size::<u64>)]
         limit: u64,
@@ -55,6 +58,8 @@ pub enum QuotaAction {
     Delete {
         /// The quota's exact prefix
         prefix: OsString,
+        #[command(flatten)]
+        prefix_option: PrefixOption,
         #[command(flatten)]
         client: ClientArgs,
     },
@@ -82,8 +87,9 @@ impl QuotaAction {
 
 pub(crate) async fn quota(action: QuotaAction, io: &mut Io<'_>) -> Result<(), Failure> {
     match action {
-        QuotaAction::Set { prefix, limit, client } => {
-            let quota = client.client()?.set_quota(bytes(prefix), limit).await?;
+        QuotaAction::Set { prefix, prefix_option, limit, client } => {
+            let prefix = prefix_option.or_argument(Some(prefix))?.unwrap_or_default();
+            let quota = client.client()?.set_quota(prefix, limit).await?;
             io.done(&describe(&quota), &quota_json(&quota))
         }
         QuotaAction::Leases { limit, client } => {
@@ -96,8 +102,8 @@ pub(crate) async fn quota(action: QuotaAction, io: &mut Io<'_>) -> Result<(), Fa
             io.notice_if_empty(quotas.is_empty(), "no quota is set");
             io.list(&quotas, &json, describe, &["PREFIX", "USED", "LIMIT", "USED %", "COUNTED"], row)
         }
-        QuotaAction::Delete { prefix, client } => {
-            let prefix = bytes(prefix);
+        QuotaAction::Delete { prefix, prefix_option, client } => {
+            let prefix = prefix_option.or_argument(Some(prefix))?.unwrap_or_default();
             if client.client()?.remove_quota(&prefix).await? {
                 let text = format!("deleted the quota on {}", escape(&prefix));
                 return io.done(&text, &Object::default().bytes("deleted", &prefix));

@@ -9,6 +9,7 @@ use serde_json::json;
 use crate::args::{ClientArgs, bytes, help};
 use crate::failure::Failure;
 use crate::output::{Io, Object, escape};
+use crate::prefix::select;
 
 pub(crate) const HELP: &str = help!(
     "  kvorum role add billing
@@ -142,16 +143,14 @@ pub struct KeysArgs {
 }
 
 impl KeysArgs {
-    fn range(self) -> Range {
+    fn range(self, io: &mut Io<'_>) -> Range {
         let Some(key) = self.key.map(bytes) else { return Range::All };
-        if self.prefix {
-            Range::Prefix(key)
-        } else if self.from_key {
+        if self.from_key {
             Range::Between { start: Some(key), end: None }
         } else if let Some(end) = self.range_end {
             Range::Between { start: Some(key), end: Some(bytes(end)) }
         } else {
-            Range::Key(key)
+            select(key, self.prefix, io)
         }
     }
 }
@@ -200,7 +199,7 @@ async fn execute(action: RoleAction, io: &mut Io<'_>) -> Result<(), Failure> {
             io.done(&format!("deleted role {role}"), &json!({ "deleted": role }))
         }
         RoleAction::Grant { role, permission, keys, client } => {
-            let permission = Permission { permission_type: permission.into(), keys: keys.range() };
+            let permission = Permission { permission_type: permission.into(), keys: keys.range(io) };
             client.client()?.role_grant(&role, permission.permission_type, &permission.keys).await?;
             let access = permission.permission_type.name();
             let keys = describe_keys(&permission.keys);
@@ -208,7 +207,7 @@ async fn execute(action: RoleAction, io: &mut Io<'_>) -> Result<(), Failure> {
             io.done(&text, &permission_json(&permission).with("role", &role))
         }
         RoleAction::Revoke { role, keys, client } => {
-            let keys = keys.range();
+            let keys = keys.range(io);
             client.client()?.role_revoke(&role, &keys).await?;
             let text = format!("revoked permission from role {role}: {}", describe_keys(&keys));
             io.done(&text, &json!({ "role": role, "revoked": keys_json(&keys) }))

@@ -13,6 +13,7 @@ use serde_json::json;
 use crate::args::{ClientArgs, ConsistencyArg, Format, bytes, help};
 use crate::failure::Failure;
 use crate::output::{Io, cell, escape, item_json};
+use crate::prefix::{self, PrefixOption};
 
 pub(crate) const HELP: &str = help!(
     "  kvorum scan
@@ -31,14 +32,13 @@ pub struct ScanArgs {
     /// List keys with this prefix; all keys if omitted
     #[arg(conflicts_with_all = ["start", "end"])]
     prefix: Option<OsString>,
-    /// Alias of the positional prefix, for consistency with other commands
-    #[arg(long = "prefix", value_name = "PREFIX", hide = true, conflicts_with_all = ["prefix", "start", "end"])]
-    prefix_option: Option<OsString>,
+    #[command(flatten)]
+    prefix_option: PrefixOption,
     /// Start of the range (inclusive)
-    #[arg(long, value_name = "KEY")]
+    #[arg(long, value_name = "KEY", conflicts_with = prefix::OPTION)]
     start: Option<OsString>,
     /// End of the range (exclusive)
-    #[arg(long, value_name = "KEY")]
+    #[arg(long, value_name = "KEY", conflicts_with = prefix::OPTION)]
     end: Option<OsString>,
     /// Stop after this many keys
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
@@ -61,8 +61,8 @@ pub struct ScanArgs {
 
 pub(crate) async fn scan(args: ScanArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
-    let range = match (args.prefix.or(args.prefix_option), args.start, args.end) {
-        (Some(prefix), _, _) => Range::Prefix(bytes(prefix)),
+    let range = match (args.prefix_option.or_argument(args.prefix)?, args.start, args.end) {
+        (Some(prefix), _, _) => Range::Prefix(prefix),
         (None, None, None) => Range::All,
         (None, start, end) => Range::Between { start: start.map(bytes), end: end.map(bytes) },
     };

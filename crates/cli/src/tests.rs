@@ -164,6 +164,8 @@ fn invalid_arguments_exit_with_usage_code() {
         "txn",
         "txn f --then get k",
         "watch k --prefix p",
+        "watch --prefix=p --start a",
+        "export p",
         "watch --prefix p --start a",
         "watch --from-revision 0",
         "history",

@@ -9,10 +9,11 @@ use serde_json::{Value, json};
 use crate::args::{ClientArgs, LONG_TIMEOUT, bytes, help};
 use crate::failure::Failure;
 use crate::output::{Io, escape, item_json, key_json};
+use crate::prefix::{self, PrefixOption};
 
 pub(crate) const HELP: &str = help!(
     "  kvorum watch config/app
-  kvorum watch --prefix user/ --previous
+  kvorum watch user/ --prefix --previous
   kvorum watch --from-revision 41
   kvorum watch --prefix jobs/ --only put -o json | while read -r change; do …; done
 
@@ -27,18 +28,18 @@ keys with `kvorum scan -o json`, and resume after the revision that it reports."
 
 /// Arguments of `watch`.
 #[derive(Debug, Args)]
+#[command(mut_arg(prefix::OPTION, |option| option.hide(false)))]
 pub struct WatchArgs {
     /// The key to watch; all keys if no key or range is given
-    #[arg(conflicts_with_all = ["prefix", "start", "end"])]
+    #[arg(conflicts_with_all = ["start", "end"])]
     key: Option<OsString>,
-    /// Watch keys with this prefix
-    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["start", "end"])]
-    prefix: Option<OsString>,
+    #[command(flatten)]
+    prefix_option: PrefixOption,
     /// Start of the range (inclusive)
-    #[arg(long, value_name = "KEY")]
+    #[arg(long, value_name = "KEY", conflicts_with = prefix::OPTION)]
     start: Option<OsString>,
     /// End of the range (exclusive)
-    #[arg(long, value_name = "KEY")]
+    #[arg(long, value_name = "KEY", conflicts_with = prefix::OPTION)]
     end: Option<OsString>,
     /// Revision to start watching from, at most the current revision plus one [default: only new changes]
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
@@ -64,11 +65,11 @@ enum OnlyArg {
 
 pub(crate) async fn watch(args: WatchArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client_with_timeout(LONG_TIMEOUT)?;
-    let range = match (args.key, args.prefix, args.start, args.end) {
-        (Some(key), ..) => Range::Key(bytes(key)),
-        (None, Some(prefix), ..) => Range::Prefix(bytes(prefix)),
-        (None, None, None, None) => Range::All,
-        (None, None, start, end) => Range::Between { start: start.map(bytes), end: end.map(bytes) },
+    let is_prefix = args.prefix_option.is_given();
+    let range = match (args.prefix_option.or_argument(args.key)?, args.start, args.end) {
+        (Some(key), ..) => prefix::select(key, is_prefix, io),
+        (None, None, None) => Range::All,
+        (None, start, end) => Range::Between { start: start.map(bytes), end: end.map(bytes) },
     };
     let only = args.only.map(|only| match only {
         OnlyArg::Put => EventKind::Put,
