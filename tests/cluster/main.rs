@@ -110,6 +110,8 @@ mod rollback;
 #[cfg(test)]
 mod runbooks;
 #[cfg(test)]
+mod saved_files;
+#[cfg(test)]
 mod sd_notify;
 #[cfg(test)]
 mod setup;

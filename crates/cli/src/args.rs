@@ -3,6 +3,8 @@
 mod connection;
 
 use std::ffi::OsString;
+use std::fs::File;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -122,7 +124,7 @@ impl SecretArgs {
 /// Reads a file that contains only a secret.
 pub(crate) fn read_secret(path: &Path, what: &str, code: &str, hint: &str) -> Result<String, Failure> {
     let display_path = path.display();
-    let text = std::fs::read_to_string(path).map_err(|error| {
+    let text = kvorum_text_file::read(path).map_err(|error| {
         let message = format!("cannot read {what} from {display_path}: {error}");
         Failure::new(Exit::Usage, code, message).hint(hint)
     })?;
@@ -215,6 +217,24 @@ pub(crate) fn parse_lease_id(text: &str) -> Result<i64, String> {
     };
     id.filter(|id| *id > 0)
         .ok_or_else(|| "expected a lease ID as printed by `lease grant` or etcdctl".to_owned())
+}
+
+/// Reads a whole text file, or stdin for `-`.
+pub(crate) fn read_text(path: &Path, io: &mut Io<'_>) -> Result<String, Failure> {
+    read_input(path, io, |input| kvorum_text_file::read_from(input, kvorum_text_file::MAX_BYTES))
+}
+
+/// Applies `read` to a file, or to stdin for `-`.
+fn read_input<T>(
+    path: &Path,
+    io: &mut Io<'_>,
+    read: impl FnOnce(&mut dyn Read) -> std::io::Result<T>,
+) -> Result<T, Failure> {
+    if path == Path::new("-") {
+        return read(&mut io.input)
+            .map_err(|error| Failure::failed("input", format!("cannot read standard input: {error}")));
+    }
+    File::open(path).and_then(|mut file| read(&mut file)).map_err(|error| Failure::cannot_read(path, error))
 }
 
 /// Reads a whole file, or stdin for `-`.

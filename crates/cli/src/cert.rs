@@ -310,7 +310,7 @@ fn issued_json(store: &CertDir, signed: &[Issued]) -> Value {
 }
 
 fn read(path: &Path) -> Result<String, Failure> {
-    std::fs::read_to_string(path).map_err(|error| io_failure("read", path, &error))
+    kvorum_text_file::read_pem(path).map_err(|error| io_failure("read", path, &error))
 }
 
 fn show(files: &[PathBuf], expires_within: Option<u32>, io: &mut Io<'_>) -> Result<(), Failure> {

@@ -5,7 +5,7 @@
 //! other hosts.
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File};
+use std::fs::{DirBuilder, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
@@ -68,7 +68,7 @@ impl Contexts {
     /// Reads the contexts file. A missing file means no contexts.
     pub(crate) fn read(environment: &Environment) -> Result<Self, Failure> {
         let Some(path) = file(environment) else { return Ok(Self::default()) };
-        match fs::read(&path).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
+        match kvorum_text_file::read(&path).and_then(|text| Ok(serde_json::from_str(&text)?)) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
             read => read.map_err(|error| {
                 Failure::failed(CODE, format!("cannot read {}: {error}", path.display()))

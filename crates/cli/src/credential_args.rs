@@ -13,7 +13,7 @@ use clap::builder::{OsStringValueParser, StringValueParser, TypedValueParser};
 use clap::parser::ValueSource;
 use kvorum_client::{Builder, PasswordFile};
 
-use crate::args::{read_document, read_secret};
+use crate::args::{read_secret, read_text};
 use crate::failure::{Exit, Failure};
 use crate::output::Io;
 
@@ -324,11 +324,7 @@ impl NewPasswordArgs {
         let invalid = |message: &str| Failure::new(Exit::Usage, "password", message);
         let password = match (&self.new_password, &self.new_password_file) {
             (Some(password), _) => password.clone(),
-            (None, Some(path)) => {
-                let text = String::from_utf8(read_document(path, io)?);
-                let text = text.map_err(|_| invalid("the new password is not UTF-8"))?;
-                PasswordFile::parse(&text).to_owned()
-            }
+            (None, Some(path)) => PasswordFile::parse(&read_text(path, io)?).to_owned(),
             (None, None) => {
                 let missing = || {
                     no_terminal(&format!("the new password of {user}"))

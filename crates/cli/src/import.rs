@@ -11,7 +11,8 @@ mod temporary_user;
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
-use std::path::PathBuf;
+use std::io::BufReader;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -104,7 +105,7 @@ trait Source {
     /// What record positions count, for messages: lines or keys.
     const UNIT: &'static str;
 
-    fn next(&mut self, io: &mut Io<'_>) -> Result<Option<Record>, Failure>;
+    fn next(&mut self) -> Result<Option<Record>, Failure>;
 
     /// Returns the fraction read so far, from 0 to 1, or `None` if the size is unknown.
     fn fraction_read(&self) -> Option<f64>;
@@ -128,13 +129,14 @@ pub(crate) async fn import(args: ImportArgs, io: &mut Io<'_>) -> Result<(), Fail
         return snapshot::import(&client, &reader, path, &args, io).await;
     }
 
-    let file = match args.file {
-        Some(path) if path != *"-" => {
-            Some(File::open(&path).map_err(|error| Failure::cannot_read(&path, error))?)
+    let mut source = match &args.file {
+        Some(path) if *path != *"-" => {
+            let file = File::open(path).map_err(|error| Failure::cannot_read(path, error))?;
+            let size = file.metadata().map_or(0, |metadata| metadata.len());
+            LineSource::new(BufReader::new(file), path, args.from_line, size)
         }
-        Some(_) | None => None,
+        Some(_) | None => LineSource::new(io.take_input(), Path::new("standard input"), args.from_line, 0),
     };
-    let mut source = LineSource::new(file, args.from_line);
     let imported = run(&client, &mut source, args.from_line - 1, args.one_per_revision, io).await?;
     let done = Object::new(json!({ "imported": imported.keys, "revision": imported.revision }));
     io.done(&summary(&imported), &done.some("leased", (imported.leased > 0).then_some(imported.leased)))
@@ -164,7 +166,7 @@ async fn run<S: Source>(
     // Skipped lines must not count towards the rate.
     let mut first = None;
     let outcome = loop {
-        match source.next(io) {
+        match source.next() {
             Ok(Some(record)) => {
                 let (started, from) = *first.get_or_insert_with(|| (Instant::now(), source.fraction_read()));
                 let is_split = split.contains(&record.key);

@@ -130,7 +130,14 @@ impl Streams {
     }
 }
 
-impl Io<'_> {
+impl<'a> Io<'a> {
+    /// Takes standard input, for a reader that keeps state between reads. Later reads find it empty.
+    pub(crate) fn take_input(&mut self) -> &'a mut (dyn BufRead + Send) {
+        // `Empty` has no size, so nothing is allocated or leaked.
+        let empty: &'a mut (dyn BufRead + Send) = Box::leak(Box::new(io::empty()));
+        std::mem::replace(&mut self.input, empty)
+    }
+
     /// Prints one line of output.
     pub(crate) fn line(&mut self, text: &str) -> Result<(), Failure> {
         self.raw_line(&escape_controls(text))

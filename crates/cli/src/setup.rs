@@ -216,9 +216,9 @@ struct Changes<'a> {
 /// Reads the cluster's `record`, or plans a new cluster and also returns its root password.
 fn load_plan(args: &SetupArgs, record: &Path) -> Result<(ClusterRecord, Option<String>), Failure> {
     let out = args.out.as_path();
-    Ok(match fs::read(record) {
-        Ok(bytes) => {
-            (serde_json::from_slice(&bytes).map_err(|error| io_failure("read", record, &error.into()))?, None)
+    Ok(match kvorum_text_file::read(record) {
+        Ok(text) => {
+            (serde_json::from_str(&text).map_err(|error| io_failure("read", record, &error.into()))?, None)
         }
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(io_failure("read", record, &error)),
         Err(_) if has_nodes(out) => {
@@ -471,7 +471,7 @@ fn create_private_dir(path: &Path) -> Result<(), Failure> {
 }
 
 fn read(path: &Path) -> Result<String, Failure> {
-    fs::read_to_string(path).map_err(|error| io_failure("read", path, &error))
+    kvorum_text_file::read(path).map_err(|error| io_failure("read", path, &error))
 }
 
 fn write(path: &Path, text: &str) -> Result<(), Failure> {

@@ -15,7 +15,7 @@ use kvorum_client::{OperationResult, TxnOptions};
 use kvorum_json::Outline;
 use serde_json::Value;
 
-use crate::args::{ClientArgs, ConsistencyArg, Format, help, read_document};
+use crate::args::{ClientArgs, ConsistencyArg, Format, help, read_text};
 use crate::failure::{Exit, Failure};
 use crate::history::ReusableOptions;
 use crate::kv::confirm_deleting_everything;
@@ -77,9 +77,9 @@ pub(crate) async fn txn(args: TxnArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let (sent, response) = match &args.file {
         None => (args.clauses.txn.json(), client.txn_with(&args.clauses.txn, options).await),
         Some(path) => {
-            let document = read_document(path, io)?;
+            let document = read_text(path, io)?;
             // Only check the syntax; the cluster validates the content.
-            let sent = parse_document(&document).map_err(|error| {
+            let sent = parse_document(document.as_bytes()).map_err(|error| {
                 Failure::new(Exit::Usage, "input", format!("the transaction is not valid JSON: {error}"))
             })?;
             if !args.yes && deletes_everything(&sent) {

@@ -182,7 +182,8 @@ fn builder(provider: &Arc<CryptoProvider>) -> rustls::ConfigBuilder<ClientConfig
 }
 
 fn read(what: &'static str, path: &Path) -> Result<Vec<u8>, Error> {
-    std::fs::read(path).map_err(|error| Error::Unreadable { what, path: path.to_owned(), error })
+    let pem = kvorum_text_file::read_pem(path).map(String::into_bytes);
+    pem.map_err(|error| Error::Unreadable { what, path: path.to_owned(), error })
 }
 
 /// Reads all certificates in a file, which must contain at least one.

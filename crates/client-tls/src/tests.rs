@@ -137,3 +137,16 @@ fn any_option_enables_tls_and_empty_variable_does_not() {
     assert!(tls(&["--cert", "c"]).unwrap_err().contains("--key"));
     assert!(tls(&["--key", "k"]).unwrap_err().contains("--cert"));
 }
+
+#[tokio::test]
+async fn ca_bundle_made_with_cat_trusts_every_ca() {
+    let node = node().await;
+    let server = TlsProxy::start(node.addr(), TlsSettings::default()).await;
+    let ca = fs::read_to_string(server.ca()).unwrap();
+    let [bundle, _] = server.client("other");
+    let other = fs::read_to_string(&bundle).unwrap();
+    for joint in ["", "\u{feff}", "\n\u{feff}"] {
+        fs::write(&bundle, format!("{}{joint}{ca}", other.trim_end())).unwrap();
+        assert!(fault(&server, Tls::new().ca(&bundle)).await.is_none(), "{joint:?}");
+    }
+}

@@ -40,7 +40,7 @@ impl PasswordFile {
     /// Reads the password from `path`, or from standard input for `-`. Only a regular file is ever read again.
     ///
     /// # Errors
-    /// `InvalidInput` if the file is unreadable, empty, or not UTF-8.
+    /// `InvalidInput` if the file is unreadable, empty, too large, or neither UTF-8 nor UTF-16 with a byte order mark.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, Error> {
         let path = path.as_ref();
         let is_stdin = path == Path::new("-");
@@ -83,10 +83,7 @@ impl PasswordFile {
 }
 
 fn read_password(source: impl Read) -> io::Result<String> {
-    let content = io::read_to_string(source.take(MAX_BYTES))?;
-    if content.len() as u64 == MAX_BYTES {
-        return Err(io::Error::other("it is too large"));
-    }
+    let content = kvorum_text_file::read_from(source, MAX_BYTES)?;
     match PasswordFile::parse(&content) {
         "" => Err(io::Error::other("it is empty")),
         password => Ok(password.to_owned()),

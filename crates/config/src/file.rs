@@ -1,7 +1,6 @@
 //! The TOML configuration file, with errors that name the line and key.
 
 use std::borrow::Cow;
-use std::fs;
 use std::path::Path;
 
 use serde::Deserialize as _;
@@ -19,7 +18,7 @@ type ParseError = (usize, String);
 /// Reads the options in the file `path`. Relative paths of secrets and certificates are resolved against its
 /// directory, so that the directory can be copied anywhere.
 pub(super) fn read_file(path: &Path) -> Result<Options, ConfigError> {
-    let text = fs::read_to_string(path).map_err(|source| ConfigError::Unreadable {
+    let text = kvorum_text_file::read(path).map_err(|source| ConfigError::Unreadable {
         option: "config",
         path: path.to_owned(),
         source,

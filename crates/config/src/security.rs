@@ -1,7 +1,6 @@
 //! Authentication settings: peers use the cluster secret or certificates, and users log in.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -126,7 +125,7 @@ fn password_hash(hash: Secret) -> Result<Secret, ConfigError> {
 }
 
 fn read_secret(path: PathBuf) -> Result<Secret, ConfigError> {
-    match fs::read_to_string(&path) {
+    match kvorum_text_file::read(&path) {
         Ok(text) => Ok(Secret::from(text.trim_end().to_owned())),
         Err(source) => Err(ConfigError::Unreadable { option: "cluster_secret_file", path, source }),
     }

@@ -1,10 +1,10 @@
 //! Parser for etcd's `--auth-token`: a token type followed by its options.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::fs::File;
 use std::time::Duration;
 
-use jsonwebtoken::Algorithm;
+use jsonwebtoken::{Algorithm, AlgorithmFamily};
 
 use crate::{Jwt, keys};
 
@@ -82,16 +82,26 @@ fn parse_jwt_options(options: &BTreeMap<&str, &str>) -> Result<Jwt, OptionsError
             })?,
     };
 
-    let private = read_key_file(options, "priv-key")?;
-    let public = read_key_file(options, "pub-key")?;
+    let private = read_key_file(options, "priv-key", algorithm)?;
+    let public = read_key_file(options, "pub-key", algorithm)?;
     let keys = keys::Keys::parse(algorithm, private, public)?;
     Ok(Jwt::new(algorithm, keys, ttl))
 }
 
 /// Reads the file that the option `name` refers to. Returns `None` if the option is absent or empty.
-fn read_key_file(options: &BTreeMap<&str, &str>, name: &str) -> Result<Option<Vec<u8>>, OptionsError> {
+fn read_key_file(
+    options: &BTreeMap<&str, &str>,
+    name: &str,
+    algorithm: Algorithm,
+) -> Result<Option<Vec<u8>>, OptionsError> {
     let Some(path) = options.get(name).filter(|path| !path.is_empty()) else { return Ok(None) };
-    fs::read(path).map(Some).map_err(|error| invalid(format!("cannot read {name} file {path}: {error}")))
+    let content = if algorithm.family() == AlgorithmFamily::Hmac {
+        // As in etcd, every byte is part of the secret, which need not be text.
+        File::open(path).and_then(|file| kvorum_text_file::read_bytes(file, kvorum_text_file::MAX_BYTES))
+    } else {
+        kvorum_text_file::read(path).map(String::into_bytes)
+    };
+    content.map(Some).map_err(|error| invalid(format!("cannot read {name} file {path}: {error}")))
 }
 
 fn algorithm(name: &str) -> Option<Algorithm> {

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::fs;
+use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,6 +17,8 @@ use x509_parser::prelude::{FromDer as _, X509Certificate, X509Version};
 use x509_parser::public_key::PublicKey;
 use x509_parser::revocation_list::CertificateRevocationList;
 
+/// The tag of a sequence, with which a CRL in DER starts.
+const DER_SEQUENCE: u8 = 0x30;
 /// The remedy for an unsupported key.
 pub(crate) const KEY_TYPES: &str = "use ECDSA on P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits";
 
@@ -100,7 +102,7 @@ pub struct Files {
     pub crl: Option<PathBuf>,
 }
 
-/// The raw contents of the files, which are compared to detect changes.
+/// The contents of the files, which are compared to detect changes.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Contents {
     certificate: Vec<u8>,
@@ -155,7 +157,24 @@ impl Contents {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, Error> {
-    fs::read(path).map_err(|error| Error::File { path: path.to_owned(), action: "read", error })
+    kvorum_text_file::read_pem(path).map(String::into_bytes).map_err(|error| unreadable(path, error))
+}
+
+/// Reads a CRL file, which is either PEM text or binary DER.
+fn read_crl(path: &Path) -> Result<Vec<u8>, Error> {
+    let bytes =
+        File::open(path).and_then(|file| kvorum_text_file::read_bytes(file, kvorum_text_file::MAX_BYTES));
+    let bytes = bytes.map_err(|error| unreadable(path, error))?;
+    if bytes.first() == Some(&DER_SEQUENCE) {
+        return Ok(bytes);
+    }
+    kvorum_text_file::read_pem_from(bytes.as_slice())
+        .map(String::into_bytes)
+        .map_err(|error| unreadable(path, error))
+}
+
+fn unreadable(path: &Path, error: io::Error) -> Error {
+    Error::File { path: path.to_owned(), action: "read", error }
 }
 
 impl Files {
@@ -164,7 +183,7 @@ impl Files {
             certificate: read(&self.certificate)?,
             key: read(&self.key)?,
             trusted_ca: self.trusted_ca.as_deref().map(read).transpose()?,
-            crl: self.crl.as_deref().map(read).transpose()?,
+            crl: self.crl.as_deref().map(read_crl).transpose()?,
         })
     }
 
@@ -180,8 +199,10 @@ impl Files {
             Ok((certificate, key)) => (found.certificate, found.key) = (certificate, key),
             Err(error) => record_error(error),
         }
-        for (path, content) in [(&self.trusted_ca, &mut found.trusted_ca), (&self.crl, &mut found.crl)] {
-            match path.as_deref().map(read).transpose() {
+        let trusted_ca = self.trusted_ca.as_deref().map(read);
+        let crl = self.crl.as_deref().map(read_crl);
+        for (outcome, content) in [(trusted_ca, &mut found.trusted_ca), (crl, &mut found.crl)] {
+            match outcome.transpose() {
                 Ok(read) => *content = read,
                 Err(error) => record_error(error),
             }
@@ -343,8 +364,7 @@ fn parse_crls(path: &Path, text: &[u8]) -> Result<Vec<CertificateRevocationListD
         dated.sort_by_key(|(issued_at, _)| Reverse(*issued_at));
         return Ok(dated.into_iter().map(|(_, list)| list).collect());
     }
-    // The DER tag of a sequence.
-    if text.first() == Some(&0x30) {
+    if text.first() == Some(&DER_SEQUENCE) {
         return Ok(vec![text.to_vec().into()]);
     }
     Err(Error::Missing { path: path.to_owned(), expected: "certificate revocation list" })

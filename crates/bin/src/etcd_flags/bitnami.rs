@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fs;
 use std::path::Path;
 
 use kvorum_config::Secret;
@@ -96,7 +95,8 @@ impl Bitnami {
     fn read_password(&self) -> Result<Option<Secret>, String> {
         let (source, text) = if let Some(path) = self.value(PASSWORD_FILE).map(Path::new) {
             let source = format!("{PASSWORD_FILE}={}", path.display());
-            let text = fs::read_to_string(path).map_err(|error| format!("cannot read {source}: {error}"))?;
+            let text =
+                kvorum_text_file::read(path).map_err(|error| format!("cannot read {source}: {error}"))?;
             (source, text)
         } else {
             let text = self.value(PASSWORD).cloned().unwrap_or_default().into_string();
@@ -131,6 +131,8 @@ impl Bitnami {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use kvorum_config::ServeArgs;
 
     use super::*;

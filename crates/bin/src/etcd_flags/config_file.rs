@@ -1,7 +1,6 @@
 //! Maps etcd's configuration file to flags. Keys have the names of their flags, except for the TLS options,
 //! which are nested in one mapping for clients and one for peers.
 
-use std::fs::File;
 use std::path::Path;
 
 use serde_json::{Number, Value};
@@ -33,8 +32,8 @@ const PEER_TABLE: &str = "peer-transport-security";
 /// Exit code 1 if the file is unreadable or not valid YAML, or if a value has the wrong type.
 pub(super) fn read(path: &Path, warnings: &mut Vec<String>) -> Result<FlagValues, FlagError> {
     let failed = |reason: String| FlagError::failure(format!("{}: {reason}", path.display()));
-    let file = File::open(path).map_err(|error| failed(error.to_string()))?;
-    let (document, has_more) = yaml::first_document(file).map_err(failed)?;
+    let text = kvorum_text_file::read(path).map_err(|error| failed(error.to_string()))?;
+    let (document, has_more) = yaml::first_document(text.as_bytes()).map_err(failed)?;
     if has_more {
         warnings.push(format!("ignored all YAML documents after the first in {}", path.display()));
     }

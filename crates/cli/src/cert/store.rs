@@ -178,7 +178,7 @@ fn files(dir: &Path, name: &str) -> (PathBuf, PathBuf) {
 
 /// Reads a file, or returns `None` if it does not exist.
 fn read(path: &Path) -> Result<Option<String>, Failure> {
-    match fs::read_to_string(path) {
+    match kvorum_text_file::read_pem(path) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(io_failure("read", path, &error)),

@@ -1,7 +1,7 @@
 //! The JSON lines source: one key per line.
 
-use std::fs::File;
 use std::io::{BufRead, BufReader, Read as _};
+use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -10,15 +10,16 @@ use serde::Deserialize;
 
 use super::{Record, Source};
 use crate::failure::Failure;
-use crate::output::Io;
 
 /// Maximum line length, several times the size of the largest key and value.
 const MAX_LINE_BYTES: usize = 64 << 20;
 
 /// Lines of a file, or of standard input.
-#[derive(Debug)]
-pub(super) struct LineSource {
-    file: Option<BufReader<File>>,
+pub(super) struct LineSource<'a> {
+    /// The text, decoded to UTF-8.
+    input: Box<dyn BufRead + Send + 'a>,
+    /// What messages call the input.
+    name: &'a Path,
     from_line: u64,
     /// Set after a line without a newline; otherwise a terminal would be read again after Ctrl-D.
     is_eof: bool,
@@ -30,20 +31,19 @@ pub(super) struct LineSource {
     size: u64,
 }
 
-impl LineSource {
+impl<'a> LineSource<'a> {
     /// Creates a source that skips the lines before `from_line`.
-    pub(super) fn new(file: Option<File>, from_line: u64) -> Self {
-        let size = file.as_ref().and_then(|file| file.metadata().ok()).map_or(0, |metadata| metadata.len());
-        Self { file: file.map(BufReader::new), from_line, is_eof: false, line: 0, read: 0, size }
+    pub(super) fn new(input: impl BufRead + Send + 'a, name: &'a Path, from_line: u64, size: u64) -> Self {
+        let input = Box::new(BufReader::new(kvorum_text_file::decode(input)));
+        Self { input, name, from_line, is_eof: false, line: 0, read: 0, size }
     }
 
     /// Reads the next line, without its newline.
-    fn next_line(&mut self, io: &mut Io<'_>) -> Result<Option<Vec<u8>>, Failure> {
-        let input: &mut dyn BufRead = if let Some(file) = &mut self.file { file } else { &mut *io.input };
+    fn next_line(&mut self) -> Result<Option<Vec<u8>>, Failure> {
         let mut line = Vec::new();
-        let read = input.take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut line);
+        let read = self.input.by_ref().take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut line);
         let read =
-            read.map_err(|error| Failure::failed("input", format!("cannot read the input: {error}")))?;
+            read.map_err(|error| Failure::cannot_read(self.name, format!("line {}: {error}", self.line)))?;
         self.read += read as u64;
         self.is_eof = line.pop_if(|last| *last == b'\n').is_none();
         if line.len() > MAX_LINE_BYTES {
@@ -87,19 +87,21 @@ fn without_line(reason: &str) -> String {
     reason.replace(" at line 1 column ", " at column ")
 }
 
-impl Source for LineSource {
+impl Source for LineSource<'_> {
     const UNIT: &'static str = "line";
 
     fn fraction_read(&self) -> Option<f64> {
         (self.size > 0).then(|| self.read as f64 / self.size as f64)
     }
 
-    fn next(&mut self, io: &mut Io<'_>) -> Result<Option<Record>, Failure> {
+    fn next(&mut self) -> Result<Option<Record>, Failure> {
         while !self.is_eof {
             self.line += 1;
-            let Some(line) = self.next_line(io)? else { return Ok(None) };
+            let Some(line) = self.next_line()? else { return Ok(None) };
+            // `cat` keeps the byte order mark of each file.
+            let line = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&line);
             if self.line >= self.from_line && !line.trim_ascii().is_empty() {
-                return self.decode(&line).map(Some);
+                return self.decode(line).map(Some);
             }
         }
         Ok(None)

@@ -226,7 +226,7 @@ impl<K: Iterator<Item = Result<(Revision, Event), ReadError>>> Source for Snapsh
         Some(self.number as f64 / self.live.len().max(1) as f64)
     }
 
-    fn next(&mut self, _: &mut Io<'_>) -> Result<Option<Record>, Failure> {
+    fn next(&mut self) -> Result<Option<Record>, Failure> {
         for event in self.keys.by_ref() {
             let (revision, event) = event.map_err(|error| Failure::cannot_read(self.path, error))?;
             if let Event::Put(put) = event

@@ -510,10 +510,9 @@ async fn failed_snapshot_import_counts_keys() {
 
 #[test]
 fn progress_shows_percentage_and_time_left() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, "{\"key\":\"k\",\"value\":\"v\"}\n".repeat(4)).unwrap();
-    let mut source = super::LineSource::new(Some(file.reopen().unwrap()), 1);
-    super::Source::next(&mut source, &mut Captured::default().io()).unwrap();
+    let text = lines(4);
+    let mut source = super::LineSource::new(text.as_bytes(), Path::new("keys"), 1, text.len() as u64);
+    super::Source::next(&mut source).unwrap();
     assert_eq!(super::Source::fraction_read(&source), Some(0.25));
     let format_progress =
         |fractions, seconds| super::progress(1_000, fractions, std::time::Duration::from_secs(seconds));

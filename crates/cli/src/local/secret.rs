@@ -1,7 +1,6 @@
 //! The secret of a local cluster. It is generated on first start and stored where the nodes and the
 //! management commands find it, so that users need not handle it.
 
-use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -24,7 +23,7 @@ pub(super) fn file(dir: &Path) -> PathBuf {
 /// Loads or generates the cluster's secret, and copies it to each node's directory.
 pub(super) fn load_or_create(plan: &Plan) -> Result<String, Failure> {
     let path = file(&plan.dir);
-    let secret = match fs::read_to_string(&path) {
+    let secret = match kvorum_text_file::read(&path) {
         Ok(secret) => secret.trim_end().to_owned(),
         Err(error) if error.kind() == ErrorKind::NotFound => {
             let mut random = [0; 24];
@@ -45,7 +44,7 @@ pub(super) fn load_or_create(plan: &Plan) -> Result<String, Failure> {
 
 /// Writes `secret` to a file that only its owner can read.
 fn save(path: &Path, secret: &str) -> Result<(), Failure> {
-    if fs::read_to_string(path).is_ok_and(|stored| stored.trim_end() == secret) {
+    if kvorum_text_file::read(path).is_ok_and(|stored| stored.trim_end() == secret) {
         return Ok(());
     }
     replace(path, format!("{secret}\n").as_bytes(), SECRET).map_err(|error| io_failure("write", path, &error))
@@ -70,12 +69,13 @@ fn find_in(dir: &Path, endpoints: &[String]) -> Option<String> {
     if !endpoints.iter().all(is_loopback) {
         return None;
     }
-    let secret = fs::read_to_string(file(dir)).ok()?;
+    let secret = kvorum_text_file::read(file(dir)).ok()?;
     Some(secret.trim_end().to_owned()).filter(|secret| !secret.is_empty())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;

@@ -104,5 +104,5 @@ fn read_key(path: &Path, dirs: &[PathBuf]) -> Result<String, Failure> {
             "to change the key, move each backup.key to a safe place, and specify a new --archive-url too";
         return Err(Failure::usage(message).hint(hint));
     }
-    std::fs::read_to_string(path).map_err(|error| crate::cert::io_failure("read", path, &error))
+    kvorum_text_file::read(path).map_err(|error| crate::cert::io_failure("read", path, &error))
 }

@@ -5,7 +5,6 @@
 //! majority of the files agree on it, so that the tuning of one node does not spread.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::{Component, Path, PathBuf};
 
 use super::config_text::Settings;
@@ -98,7 +97,7 @@ impl Inherited {
         for (name, value) in values(source, group) {
             self.settings.insert(name.to_owned(), value.to_owned());
             let Some(path) = relative_file(name, value) else { continue };
-            match fs::read_to_string(source.dir.join(path)) {
+            match kvorum_text_file::read(source.dir.join(path)) {
                 Ok(content) => drop(self.files.insert(name.to_owned(), (path.to_owned(), content))),
                 Err(error) => self.warnings.push(format!(
                     "{name} names {}, which cannot be read in {} ({error}); put it beside the new kvorum.toml",

@@ -44,7 +44,9 @@ fn sent(node: &MockServer) -> Vec<String> {
 #[test]
 fn password_file_ignores_one_newline_and_rejects_invalid_content() {
     let (_dir, path) = old_password();
-    for (content, password) in [(" p ", " p "), ("p\n", "p"), ("p\r\n", "p"), ("p\n\n", "p\n")] {
+    for (content, password) in
+        [(" p ", " p "), ("p\n", "p"), ("p\r\n", "p"), ("p\n\n", "p\n"), ("\u{feff}p", "p")]
+    {
         std::fs::write(&path, content).unwrap();
         assert_eq!(PasswordFile::open(&path).unwrap().password(), password);
     }

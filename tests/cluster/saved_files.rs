@@ -1,0 +1,76 @@
+//! Tests that the files that people save are read correctly, or rejected by name before anything is written.
+
+use std::fs;
+
+use crate::docs::Operator;
+use crate::support::cluster::{Builder, TestCluster};
+
+const SECRET: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
+
+/// Returns `text` in UTF-8, UTF-16LE and UTF-16BE, each with its byte order mark.
+fn marked(text: &str) -> [Vec<u8>; 3] {
+    let text = format!("\u{feff}{text}");
+    let little = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let big = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
+    [text.into_bytes(), little, big]
+}
+
+fn save(operator: &Operator, name: &str, content: impl AsRef<[u8]>) {
+    fs::write(operator.path(name), content).unwrap();
+}
+
+/// Asserts that `command` fails, and that its output contains all of `expected`. Returns the output.
+async fn rejected(operator: &Operator, command: &str, expected: &[&str], cluster: &TestCluster) -> String {
+    let (succeeded, output) = operator.run(command, cluster).await;
+    assert!(!succeeded && expected.iter().all(|part| output.contains(part)), "{command}: {output}");
+    output
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn byte_order_mark_is_honored_in_text_and_kept_in_values() {
+    let cluster = Builder::new().bootstrap(1).await;
+    let operator = Operator::new();
+    let serve = "kvorum serve --id 1 --data-dir unused --print-config";
+    let secrets =
+        format!("{serve} --cluster-secret-file file --archive-url \"$PWD/archive\" --archive-key-file file");
+    for (text, command) in [
+        (r#"{"key":"a","value":"é"}"#, "kvorum import file && cat file file | kvorum import"),
+        (r#"{"then":[{"put":{"key":"b","value":"é"}}]}"#, "kvorum txn file && kvorum txn - < file"),
+        (SECRET, secrets.as_str()),
+        ("max_txn_ops = 200", format!("{serve} --config file").as_str()),
+    ] {
+        for bytes in marked(&format!("{text}\r\n")) {
+            save(&operator, "file", bytes);
+            operator.ok(command, &cluster).await;
+        }
+    }
+    assert_eq!(operator.ok("kvorum scan", &cluster).await, "a\té\nb\té\n");
+
+    for bytes in marked("s3cret\r\n") {
+        save(&operator, "file", &bytes);
+        operator.ok("kvorum put value --file file && kvorum get value --write-to copy", &cluster).await;
+        assert_eq!(fs::read(operator.path("copy")).unwrap(), bytes);
+    }
+
+    operator.ok("kvorum auth enable --new-password-file file --allow-unauthenticated-peers", &cluster).await;
+    operator.ok("kvorum user list --user root:s3cret", &cluster).await;
+    for bytes in marked("s3cret\r\n") {
+        save(&operator, "file", bytes);
+        operator.ok("kvorum user list --user root --password-file file", &cluster).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn malformed_text_is_rejected_by_name() {
+    let cluster = Builder::new().bootstrap(1).await;
+    let operator = Operator::new();
+    for bytes in [&b"p\xe4ss"[..], b"\xef\xbb\xbfp\xe4ss", b"\xff\xfep\x00\x00\xd8s\x00"] {
+        save(&operator, "saved.txt", bytes);
+        for command in
+            ["import", "txn", "user add bob --new-password-file", "get k --token-file", "cert show"]
+        {
+            let command = format!("kvorum {command} saved.txt");
+            rejected(&operator, &command, &["saved.txt", "save it as UTF-8"], &cluster).await;
+        }
+    }
+}
