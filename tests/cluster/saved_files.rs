@@ -74,3 +74,23 @@ async fn malformed_text_is_rejected_by_name() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn oversized_input_is_rejected_before_it_is_read_whole() {
+    let cluster = Builder::new().bootstrap(1).await;
+    let operator = Operator::new();
+    // Finite, so that a command without a limit fails the test instead of exhausting the memory.
+    fs::File::create(operator.path("large")).unwrap().set_len(100 << 20).unwrap();
+    for command in [
+        "kvorum put k --file large",
+        "kvorum put k - < large",
+        "kvorum txn large",
+        "cat large | kvorum txn -",
+        "kvorum user add bob --new-password-file large",
+        "kvorum get k --token-file large",
+        "kvorum status --cluster-secret-file large",
+        "kvorum cert show large",
+    ] {
+        rejected(&operator, command, &["it is too large; the limit is"], &cluster).await;
+    }
+}

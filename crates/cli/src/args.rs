@@ -20,6 +20,8 @@ pub use connection::{ClusterAccess, ConnectionArgs};
 
 /// Default timeout, including retries, of the requests of a long-running command.
 pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(60);
+/// The ceiling of the server's `max_value_bytes`. No cluster accepts a larger value.
+const MAX_VALUE_BYTES: u64 = 32 << 20;
 
 /// Builds the help text after a command's options: examples and exit codes.
 macro_rules! help {
@@ -237,15 +239,9 @@ fn read_input<T>(
     File::open(path).and_then(|mut file| read(&mut file)).map_err(|error| Failure::cannot_read(path, error))
 }
 
-/// Reads a whole file, or stdin for `-`.
-pub(crate) fn read_document(path: &Path, io: &mut Io<'_>) -> Result<Vec<u8>, Failure> {
-    if path != Path::new("-") {
-        return std::fs::read(path).map_err(|error| Failure::cannot_read(path, error));
-    }
-    let mut document = Vec::new();
-    let read = io.input.read_to_end(&mut document);
-    read.map_err(|error| Failure::failed("input", format!("cannot read standard input: {error}")))?;
-    Ok(document)
+/// Reads a value unchanged from a file, or from stdin for `-`.
+pub(crate) fn read_value(path: &Path, io: &mut Io<'_>) -> Result<Vec<u8>, Failure> {
+    read_input(path, io, |input| kvorum_text_file::read_bytes(input, MAX_VALUE_BYTES))
 }
 
 #[cfg(test)]

@@ -15,9 +15,7 @@ use kvorum_client::{
 use serde_json::json;
 
 use self::chunked_deletion::ChunkedDeletion;
-use crate::args::{
-    ClientArgs, ConsistencyArg, Format, bytes, help, parse_lease_id, parse_ttl, read_document,
-};
+use crate::args::{ClientArgs, ConsistencyArg, Format, bytes, help, parse_lease_id, parse_ttl, read_value};
 use crate::atomic_file::{PRIVATE, replace};
 use crate::failure::{Exit, Failure};
 use crate::history::ReusableOptions;
@@ -221,7 +219,7 @@ fn value(argument: Option<OsString>, file: Option<&Path>, io: &mut Io<'_>) -> Re
         (None, None) => Err(Failure::usage("the value is missing").hint(
             "pass it after the key or with --file; write - for standard input, and '' for an empty value",
         )),
-        (file, _) => Ok(read_document(file.unwrap_or(dash), io)?.into()),
+        (file, _) => Ok(read_value(file.unwrap_or(dash), io)?.into()),
     }
 }
 
