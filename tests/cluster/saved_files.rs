@@ -94,3 +94,27 @@ async fn oversized_input_is_rejected_before_it_is_read_whole() {
         rejected(&operator, command, &["it is too large; the limit is"], &cluster).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn import_rejects_foreign_fields_and_prints_a_conversion_that_works() {
+    let cluster = Builder::new().bootstrap(1).await;
+    let operator = Operator::new();
+    let consul = r#"[{"key":"a","flags":0,"value":"MQ=="}]"#;
+    let etcd = r#"{"header":{},"kvs":[{"key":"Yg==","version":1,"value":"Mg=="},{"key":"Yw=="},{"key":"bA==","lease":7}]}"#;
+    let plain = r#"[{"key":"l","value":"","lease":7},{"key":"d","value":"4","version":1}]"#;
+    for (document, to_lines, field, label, converted) in [
+        (consul, ".[]", "\"flags\"", "from Consul:", "document"),
+        (etcd, ".kvs[]", "\"version\"", "from etcd:", "document"),
+        (plain, ".[]", "\"lease\"", "without Base64:", "lines"),
+    ] {
+        save(&operator, "document", document);
+        rejected(&operator, "kvorum import document", &[label], &cluster).await;
+        let import = format!("jq -c '{to_lines}' document > lines && cat lines | kvorum import");
+        let output = rejected(&operator, &import, &[field], &cluster).await;
+
+        let conversion = output.lines().find(|line| line.contains(label)).unwrap();
+        let program = conversion.split_once("jq -c ").unwrap().1.trim_end_matches(" FILE");
+        operator.ok(&format!("jq -c {program} {converted} | kvorum import"), &cluster).await;
+    }
+    assert_eq!(operator.ok("kvorum scan", &cluster).await, "a\t1\nb\t2\nc\t\nd\t4\n");
+}

@@ -24,7 +24,7 @@ use crate::args::{ClientArgs, LONG_TIMEOUT, help};
 use crate::failure::Failure;
 use crate::one_per_revision::{self, OnePerRevision};
 use crate::output::{Io, Object, pluralize};
-use json_lines::LineSource;
+use json_lines::{CONVERSIONS, LineSource};
 
 pub(crate) const HELP: &str = help!(
     "  kvorum import backup.jsonl
@@ -33,7 +33,7 @@ pub(crate) const HELP: &str = help!(
 
 Each line sets one key, as written by `kvorum export`: {\"key\":\"k\",\"value\":\"v\"}, with
 \"key_base64\" or \"value_base64\" for arbitrary bytes. With \"ttl\", the key gets a new lease
-and expires after that many seconds. Other fields are ignored, and other keys are unchanged.
+and expires after that many seconds. Any other field is rejected. Other keys are unchanged.
 An import is not atomic: clients see the keys imported so far, and these
 remain if the import fails. It reports where it stopped; resume from there, or start
 over, which is safe because importing keys is idempotent. After Ctrl-C or a timeout, the last
@@ -220,7 +220,11 @@ fn with_resume_hint(failure: Failure, imported: &ImportProgress, unit: &str) -> 
     let keys = pluralize(imported.keys, "key");
     let are = if imported.keys == 1 { "is" } else { "are" };
     let context = format!("the import stopped at {unit} {next}: {keys} before it {are} imported{rest}");
-    let hint = if unit == "line" {
+    let needs_conversion =
+        matches!(&failure, Failure::Report(report) if report.hint.as_deref() == Some(CONVERSIONS));
+    let hint = if needs_conversion {
+        CONVERSIONS.to_owned()
+    } else if unit == "line" {
         format!("resume with --from-line {next}, or rerun the whole import, which is idempotent")
     } else {
         "rerun the whole import, which is idempotent".to_owned()

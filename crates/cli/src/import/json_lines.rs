@@ -10,9 +10,16 @@ use serde::Deserialize;
 
 use super::{Record, Source};
 use crate::failure::Failure;
+use crate::output::escape;
 
 /// Maximum line length, several times the size of the largest key and value.
 const MAX_LINE_BYTES: usize = 64 << 20;
+
+/// The hint for input that another program wrote. Keys with a lease are dropped, or a lock would never expire.
+pub(super) const CONVERSIONS: &str = r#"convert the input, and import the result:
+  from Consul:       consul kv export | jq -c '.[] | {key, value_base64: .value}'
+  from etcd:         etcdctl get '' --prefix -w json | jq -c '.kvs[]? | select(.lease | not) | {key_base64: .key, value_base64: (.value // "")}'
+  without Base64:    jq -c 'select(.lease | not) | {key, value}' FILE"#;
 
 /// Lines of a file, or of standard input.
 pub(super) struct LineSource<'a> {
@@ -53,17 +60,27 @@ impl<'a> LineSource<'a> {
     }
 
     fn decode(&self, line: &[u8]) -> Result<Record, Failure> {
-        let body: LineBody = serde_json::from_slice(line).map_err(|error| {
-            // The parser's position is within the line; the line number is added as a prefix.
-            let reason = error.to_string();
-            self.line_error(&format!(
-                "is not a JSON object with a key and a value: {}",
-                without_line(&reason)
-            ))
-        })?;
+        let body: LineBody = serde_json::from_slice(line).map_err(|error| self.json_error(line, &error))?;
         let key = self.bytes("key", body.key, body.key_base64)?;
         let value = self.bytes("value", body.value, body.value_base64)?;
         Ok(Record { key, value, ttl: body.ttl, line: self.line })
+    }
+
+    fn json_error(&self, line: &[u8], error: &serde_json::Error) -> Failure {
+        let reason = error.to_string();
+        if let Some(rest) = reason.strip_prefix("unknown field `")
+            && let Some((field, _)) = rest.rsplit_once("`, expected ")
+        {
+            let field = escape(field.as_bytes());
+            let what = format!("has the field \"{field}\", which `kvorum export` does not write");
+            return self.line_error(&what).hint(CONVERSIONS);
+        }
+
+        // The parser's position is within the line; the line number is added as a prefix.
+        let failure = self
+            .line_error(&format!("is not a JSON object with a key and a value: {}", without_line(&reason)));
+        // Consul exports one array.
+        if line.starts_with(b"[") { failure.hint(CONVERSIONS) } else { failure }
     }
 
     fn bytes(&self, name: &str, text: Option<String>, base64: Option<String>) -> Result<Bytes, Failure> {
@@ -108,7 +125,9 @@ impl Source for LineSource<'_> {
     }
 }
 
+/// The fields that `export` writes. Any other field may change what these mean.
 #[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
 struct LineBody {
     key: Option<String>,
     key_base64: Option<String>,

@@ -86,7 +86,7 @@ fn lines(count: usize) -> String {
 
 #[tokio::test]
 async fn lines_become_puts_in_order() {
-    let input = "{\"key\":\"a\",\"value\":\"1\",\"later\":{}}\n\n  \r\n\
+    let input = "{\"key\":\"a\",\"value\":\"1\"}\n\n  \r\n\
                  {\"key_base64\":\"/w==\",\"value_base64\":\"gA==\"}\r\n{\"key\":\"b\",\"value\":\"\"}";
     let expected = [vec![
         put("a", "1"),
@@ -184,6 +184,8 @@ async fn unknown_outcome_is_retried_with_same_key_and_then_reported() {
 async fn malformed_line_stops_import_after_earlier_lines() {
     for (line, reason) in [
         ("{\"key\":\"k\"", "line 3 is not a JSON object with a key and a value: EOF while parsing"),
+        (r#"{"key":"k","flags":0,"value":"dg=="}"#, "line 3 has the field \"flags\", which"),
+        (r#"{"key":"k","value":"v","\u001b":0}"#, "line 3 has the field \"\\x1b\", which"),
         ("[1]", "line 3 is not a JSON object"),
         ("{\"value\":\"v\"}", "line 3 has neither \"key\" nor \"key_base64\""),
         (
