@@ -118,3 +118,30 @@ async fn import_rejects_foreign_fields_and_prints_a_conversion_that_works() {
     }
     assert_eq!(operator.ok("kvorum scan", &cluster).await, "a\t1\nb\t2\nc\t\nd\t4\n");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn import_checks_a_file_before_its_first_write() {
+    let cluster = Builder::new().bootstrap(1).await;
+    let operator = Operator::new();
+    let line = |key: &str, value: &str| serde_json::json!({ "key": key, "value": value }).to_string() + "\n";
+    let good: String = (0..1_500).map(|number| line(&format!("k{number}"), "v")).collect();
+    for bad in [
+        r#"{"key":"cut"#.to_owned(),
+        r#"{"key":"k","value_base64":"?"}"#.to_owned(),
+        r#"{"key":"k","value":"v","ttl":9000000001}"#.to_owned(),
+        line("", "v"),
+        line(&"k".repeat(5_000), "v"),
+        line("k", &"v".repeat(2 << 20)),
+    ] {
+        save(&operator, "keys", format!("{good}{bad}"));
+        for command in ["kvorum import keys", "kvorum import < keys"] {
+            rejected(&operator, command, &["line 1501", "nothing was imported"], &cluster).await;
+        }
+    }
+    assert_eq!(cluster.converge().await.revision, 1);
+
+    // The shell has consumed the first line.
+    save(&operator, "keys", format!("a heading\n{good}"));
+    let output = operator.ok("{ read -r heading; kvorum import; } < keys", &cluster).await;
+    assert!(output.contains("imported 1500 keys"), "{output}");
+}

@@ -5,6 +5,7 @@
 
 mod auth;
 mod auth_plan;
+mod check;
 mod json_lines;
 mod snapshot;
 mod temporary_user;
@@ -23,7 +24,7 @@ use serde_json::json;
 use crate::args::{ClientArgs, LONG_TIMEOUT, help};
 use crate::failure::Failure;
 use crate::one_per_revision::{self, OnePerRevision};
-use crate::output::{Io, Object, pluralize};
+use crate::output::{Io, Object, is_regular, pluralize};
 use json_lines::{CONVERSIONS, LineSource};
 
 pub(crate) const HELP: &str = help!(
@@ -34,6 +35,7 @@ pub(crate) const HELP: &str = help!(
 Each line sets one key, as written by `kvorum export`: {\"key\":\"k\",\"value\":\"v\"}, with
 \"key_base64\" or \"value_base64\" for arbitrary bytes. With \"ttl\", the key gets a new lease
 and expires after that many seconds. Any other field is rejected. Other keys are unchanged.
+A file is checked before the first key is written; a pipe is imported up to its first bad line.
 An import is not atomic: clients see the keys imported so far, and these
 remain if the import fails. It reports where it stopped; resume from there, or start
 over, which is safe because importing keys is idempotent. After Ctrl-C or a timeout, the last
@@ -90,7 +92,7 @@ pub struct ImportArgs {
 }
 
 /// A key and value to import.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 struct Record {
     key: Bytes,
     value: Bytes,
@@ -129,13 +131,30 @@ pub(crate) async fn import(args: ImportArgs, io: &mut Io<'_>) -> Result<(), Fail
         return snapshot::import(&client, &reader, path, &args, io).await;
     }
 
-    let mut source = match &args.file {
+    let (file, name) = match &args.file {
         Some(path) if *path != *"-" => {
-            let file = File::open(path).map_err(|error| Failure::cannot_read(path, error))?;
-            let size = file.metadata().map_or(0, |metadata| metadata.len());
-            LineSource::new(BufReader::new(file), path, args.from_line, size)
+            (Some(File::open(path).map_err(|error| Failure::cannot_read(path, error))?), path.as_path())
         }
-        Some(_) | None => LineSource::new(io.take_input(), Path::new("standard input"), args.from_line, 0),
+        Some(_) | None => ((io.input_file)(), Path::new("standard input")),
+    };
+
+    // A pipe can be read only once, so it cannot be checked.
+    let mut size = 0;
+    if let Some(file) = &file
+        && is_regular(file)
+    {
+        io.stage_on_terminal("checking");
+        let checked = check::check_file(&client, file, name, args.from_line).await;
+        io.clear_progress();
+        size = checked.map_err(|failure| {
+            let failure = failure.with_context(&format!("nothing was imported from {}", name.display()));
+            failure.with_details(json!({ "imported": 0 }))
+        })?;
+    }
+
+    let mut source = match file {
+        Some(file) => LineSource::new(BufReader::new(file), name, args.from_line, size),
+        None => LineSource::new(io.take_input(), name, args.from_line, size),
     };
     let imported = run(&client, &mut source, args.from_line - 1, args.one_per_revision, io).await?;
     let done = Object::new(json!({ "imported": imported.keys, "revision": imported.revision }));
@@ -334,7 +353,10 @@ async fn put_all(client: &Client, records: &[Record]) -> Result<i64, Error> {
 /// Makes an API error name the line of its only operation, which the user knows, instead of its index.
 fn at_line(error: Error, unit: &str, line: u64) -> Error {
     let Error::Api { status, code, message, details } = error else { return error };
-    let reason = message.strip_prefix("then[0]").unwrap_or(&message).trim_start_matches(['.', ':', ' ']);
+    let reason = message
+        .trim_start_matches("then[0]")
+        .trim_start_matches("else[0]")
+        .trim_start_matches(['.', ':', ' ']);
     Error::Api { status, code, message: format!("{unit} {line}: {reason}"), details }
 }
 

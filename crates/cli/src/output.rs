@@ -6,7 +6,9 @@
 //! [`Io`] escapes the control characters in all text that it prints, so a name needs no care at its call site.
 //! The exceptions are explicit: [`Io::lines`] keeps line ends, and [`Io::raw_line`] and `Io::out` keep everything.
 
+use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, IsTerminal as _, Write};
+use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 
 use bytes::Bytes;
@@ -24,6 +26,8 @@ use crate::prompt::Terminal;
 /// A command's input and output.
 pub(crate) struct Io<'a> {
     pub(crate) input: &'a mut (dyn BufRead + Send),
+    /// Returns `input` as a file, if it was redirected from a regular one.
+    pub(crate) input_file: fn() -> Option<File>,
     pub(crate) out: &'a mut (dyn Write + Send),
     pub(crate) err: &'a mut (dyn Write + Send),
     pub(crate) in_is_terminal: bool,
@@ -120,6 +124,7 @@ impl Streams {
             out_is_terminal: self.out.get_ref().is_terminal(),
             err_is_terminal: self.err.is_terminal(),
             input: &mut self.input,
+            input_file: stdin_file,
             out: &mut self.out,
             err: &mut self.err,
             terminal: Terminal::Controlling,
@@ -128,6 +133,16 @@ impl Streams {
             environment: Environment::from_process(),
         }
     }
+}
+
+fn stdin_file() -> Option<File> {
+    let file = File::from(io::stdin().as_fd().try_clone_to_owned().ok()?);
+    is_regular(&file).then_some(file)
+}
+
+/// Returns whether `file` is a regular file, which can be read twice.
+pub(crate) fn is_regular(file: &File) -> bool {
+    file.metadata().is_ok_and(|metadata| metadata.is_file())
 }
 
 impl<'a> Io<'a> {

@@ -42,6 +42,7 @@ impl Captured {
     pub(crate) fn io(&mut self) -> Io<'_> {
         Io {
             input: &mut self.input,
+            input_file: || None,
             out: &mut self.out,
             err: &mut self.err,
             in_is_terminal: self.in_is_terminal,

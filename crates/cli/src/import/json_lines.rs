@@ -14,6 +14,8 @@ use crate::output::escape;
 
 /// Maximum line length, several times the size of the largest key and value.
 const MAX_LINE_BYTES: usize = 64 << 20;
+/// The longest TTL that a cluster grants, in seconds.
+const MAX_TTL: u64 = 9_000_000_000;
 
 /// The hint for input that another program wrote. Keys with a lease are dropped, or a lock would never expire.
 pub(super) const CONVERSIONS: &str = r#"convert the input, and import the result:
@@ -34,7 +36,7 @@ pub(super) struct LineSource<'a> {
     line: u64,
     /// Bytes read so far.
     read: u64,
-    /// The file size, or 0 for a pipe.
+    /// The size of the whole text, or 0 for a pipe.
     size: u64,
 }
 
@@ -43,6 +45,11 @@ impl<'a> LineSource<'a> {
     pub(super) fn new(input: impl BufRead + Send + 'a, name: &'a Path, from_line: u64, size: u64) -> Self {
         let input = Box::new(BufReader::new(kvorum_text_file::decode(input)));
         Self { input, name, from_line, is_eof: false, line: 0, read: 0, size }
+    }
+
+    /// Returns the size of the text read so far, in bytes of UTF-8.
+    pub(super) fn bytes_read(&self) -> u64 {
+        self.read
     }
 
     /// Reads the next line, without its newline.
@@ -63,6 +70,9 @@ impl<'a> LineSource<'a> {
         let body: LineBody = serde_json::from_slice(line).map_err(|error| self.json_error(line, &error))?;
         let key = self.bytes("key", body.key, body.key_base64)?;
         let value = self.bytes("value", body.value, body.value_base64)?;
+        if body.ttl.is_some_and(|ttl| ttl > MAX_TTL) {
+            return Err(self.line_error(&format!("has a \"ttl\" of more than {MAX_TTL} seconds")));
+        }
         Ok(Record { key, value, ttl: body.ttl, line: self.line })
     }
 

@@ -27,7 +27,12 @@ async fn node(mut respond: impl FnMut(&[Value]) -> Option<Step> + Send + 'static
         }
         assert_eq!((request.method.as_str(), request.target.as_str()), ("POST", "/v1/txn"));
         assert!(request.header("idempotency-key").is_some() && request.header("x-kvorum-stamp").is_some());
-        let puts = puts_in(&serde_json::from_slice(&request.body).unwrap());
+        let txn: Value = serde_json::from_slice(&request.body).unwrap();
+        // The check of a file executes nothing.
+        if txn.get("else").is_some() {
+            return Step::reply(200, json!({ "revision": 1, "succeeded": true }).to_string());
+        }
+        let puts = puts_in(&txn);
         respond(&puts).unwrap_or_else(|| {
             let mut executed = executed.lock().unwrap();
             executed.push(puts);
@@ -205,6 +210,22 @@ async fn malformed_line_stops_import_after_earlier_lines() {
         );
         assert_eq!(batches.lock().unwrap().concat().len(), 2, "{line}");
     }
+}
+
+#[tokio::test]
+async fn malformed_line_in_file_imports_nothing_unless_skipped() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, format!("{}{{\n{}", lines(2_000), lines(1))).unwrap();
+    let path = file.path().to_str().unwrap();
+    let (node, batches) = node(|_| None).await;
+
+    let (exit, captured) = import(&node, "", &[path]).await;
+    assert_eq!((exit, node.requests().len()), (Exit::Failed, 0));
+    let message = captured.err();
+    assert!(message.contains("line 2001 is not") && message.contains("nothing was imported"), "{message}");
+
+    assert_eq!(import(&node, "", &[path, "--from-line", "2002"]).await.0, Exit::Done);
+    assert_eq!(sizes(&batches), [1]);
 }
 
 #[tokio::test]
