@@ -84,9 +84,9 @@ mod partition;
 #[cfg(test)]
 mod peers;
 #[cfg(test)]
-mod printed_text;
-#[cfg(test)]
 mod prefixes;
+#[cfg(test)]
+mod printed_text;
 #[cfg(test)]
 mod raft_safety;
 #[cfg(test)]
