@@ -21,7 +21,7 @@ const MAX_TTL: u64 = 9_000_000_000;
 pub(super) const CONVERSIONS: &str = r#"convert the input, and import the result:
   from Consul:       consul kv export | jq -c '.[] | {key, value_base64: .value}'
   from etcd:         etcdctl get '' --prefix -w json | jq -c '.kvs[]? | select(.lease | not) | {key_base64: .key, value_base64: (.value // "")}'
-  without Base64:    jq -c 'select(.lease | not) | {key, value}' FILE"#;
+  without Base64:    jq -c 'select(.lease | not) | {key, key_base64, value, value_base64, ttl}' FILE"#;
 
 /// Lines of a file, or of standard input.
 pub(super) struct LineSource<'a> {
@@ -83,14 +83,14 @@ impl<'a> LineSource<'a> {
         {
             let field = escape(field.as_bytes());
             let what = format!("has the field \"{field}\", which `kvorum export` does not write");
-            return self.line_error(&what).hint(CONVERSIONS);
+            return self.line_error(&what).multiline_hint(CONVERSIONS);
         }
 
         // The parser's position is within the line; the line number is added as a prefix.
         let failure = self
             .line_error(&format!("is not a JSON object with a key and a value: {}", without_line(&reason)));
         // Consul exports one array.
-        if line.starts_with(b"[") { failure.hint(CONVERSIONS) } else { failure }
+        if line.starts_with(b"[") { failure.multiline_hint(CONVERSIONS) } else { failure }
     }
 
     fn bytes(&self, name: &str, text: Option<String>, base64: Option<String>) -> Result<Bytes, Failure> {
