@@ -11,7 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use kvorum_api::MAX_TXN_JSON_DEPTH;
-use kvorum_client::{OperationResult, TxnOptions};
+use kvorum_client::{ErrorCode, OperationResult, TxnOptions};
 use kvorum_json::Outline;
 use serde_json::Value;
 
@@ -21,6 +21,11 @@ use crate::history::ReusableOptions;
 use crate::kv::confirm_deleting_everything;
 use crate::output::Io;
 use clauses::Clauses;
+
+/// Limits on the structure of a document, which takes far more memory once parsed. The largest transaction has 32,768
+/// operations and comparisons, each with a few objects and fields.
+const MAX_CONTAINERS: usize = 5 * 32_768;
+const MAX_COMMAS: usize = 16 * 32_768;
 
 pub(crate) const HELP: &str = help!(
     "  kvorum txn --if lock absent --then put lock me --else get lock
@@ -79,9 +84,7 @@ pub(crate) async fn txn(args: TxnArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         Some(path) => {
             let document = read_text(path, io)?;
             // Only check the syntax; the cluster validates the content.
-            let sent = parse_document(document.as_bytes()).map_err(|error| {
-                Failure::new(Exit::Usage, "input", format!("the transaction is not valid JSON: {error}"))
-            })?;
+            let sent = parse_document(document.as_bytes())?;
             if !args.yes && deletes_everything(&sent) {
                 confirm_deleting_everything(&args.client, &client, io)?;
             }
@@ -117,11 +120,21 @@ pub(crate) async fn txn(args: TxnArgs, io: &mut Io<'_>) -> Result<(), Failure> {
 
 /// Parses a document, unless it is nested so deeply that the cluster will reject it, with a clearer error than the
 /// parser's.
-fn parse_document(document: &[u8]) -> serde_json::Result<Value> {
-    if Outline::of(document).depth > MAX_TXN_JSON_DEPTH {
+fn parse_document(document: &[u8]) -> Result<Value, Failure> {
+    let outline = Outline::of(document);
+    if outline.depth > MAX_TXN_JSON_DEPTH {
         return Ok(Value::Null);
     }
-    serde_json::from_slice(document)
+    if outline.containers > MAX_CONTAINERS || outline.commas > MAX_COMMAS {
+        let message = "the transaction has more operations than any cluster accepts";
+        return Err(
+            Failure::failed(ErrorCode::TooManyOperations, message).hint("split it, or use `kvorum import`")
+        );
+    }
+
+    serde_json::from_slice(document).map_err(|error| {
+        Failure::new(Exit::Usage, "input", format!("the transaction is not valid JSON: {error}"))
+    })
 }
 
 /// Returns the number of deleted keys, and whether any key was put.

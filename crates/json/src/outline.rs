@@ -7,6 +7,8 @@ pub struct Outline {
     pub containers: usize,
     /// The number of those that are elements of an array. It is exact up to a `depth` of 128.
     pub items: usize,
+    /// The number of commas between fields and elements.
+    pub commas: usize,
     /// The greatest number of containers that were open at once.
     pub depth: usize,
     /// The length of the longest string that is, or stands in the place of, a field's name.
@@ -42,7 +44,10 @@ impl Outline {
             match byte {
                 b'"' => self.string = Some(0),
                 b':' => self.after_colon = true,
-                b',' => self.after_colon = false,
+                b',' => {
+                    self.commas += 1;
+                    self.after_colon = false;
+                }
                 b'{' | b'[' => {
                     self.containers += 1;
                     self.items += usize::from(self.is_in_array());

@@ -179,3 +179,13 @@ async fn txn_that_can_delete_every_key_needs_confirmation() {
         }
     }
 }
+
+#[test]
+fn document_with_too_many_parts_is_rejected_before_it_is_parsed() {
+    let document = |part: &str, count| format!("{{\"then\":[{}0]}}", part.repeat(count));
+    let put = r#"{"put":{"key":"k","value":"v","lease":1}},"#;
+    assert!(super::parse_document(document(put, 32_768).as_bytes()).is_ok());
+    for part in [put, "0,"] {
+        assert!(super::parse_document(document(part, 600_000).as_bytes()).is_err(), "{part}");
+    }
+}
