@@ -10,12 +10,16 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{XattrFlags, fsetxattr, getxattr};
 use tempfile::{Builder, NamedTempFile};
 
 /// Linux's limit on a chain of symbolic links.
 const MAX_LINKS: usize = 40;
 /// Bytes of a file's name that its temporary name repeats. A name may have only 255.
 const MAX_STEM_BYTES: usize = 200;
+/// The extended attribute that holds a file's ACL on Linux, and the maximum size of an attribute.
+const ACL: &str = "system.posix_acl_access";
+const MAX_ACL_BYTES: usize = 64 << 10;
 /// The mode bit of a directory that users share, such as `/tmp`.
 const STICKY: u32 = 0o1000;
 
@@ -127,18 +131,18 @@ pub fn create_temporary(target: &Path, mode: Mode) -> io::Result<NamedTempFile> 
 /// Durably renames `file` to `target`, which [`resolve`] has returned, with the mode and owner of any file there.
 pub fn persist(file: NamedTempFile, target: &Path, mode: Mode) -> io::Result<()> {
     if let Some(old) = existing(target)? {
-        inherit(file.as_file(), &old, parent_dir(target), mode)?;
+        inherit(file.as_file(), &old, target, mode)?;
     }
     file.as_file().sync_all()?;
     file.persist(target)?;
     sync_parent_dir(target)
 }
 
-/// Gives `file` the group, mode and owner of the `old` one in `dir`.
-fn inherit(file: &File, old: &Metadata, dir: &Path, mode: Mode) -> io::Result<()> {
+/// Gives `file` the group, ACL, mode and owner of the `old` one at `target`.
+fn inherit(file: &File, old: &Metadata, target: &Path, mode: Mode) -> io::Result<()> {
     // In a shared directory, another user may have created the old file in order to read the new one.
     let new = file.metadata()?;
-    if old.uid() != new.uid() && fs::metadata(dir)?.mode() & STICKY != 0 {
+    if old.uid() != new.uid() && fs::metadata(parent_dir(target))?.mode() & STICKY != 0 {
         return Ok(());
     }
 
@@ -147,8 +151,16 @@ fn inherit(file: &File, old: &Metadata, dir: &Path, mode: Mode) -> io::Result<()
     if old.gid() != new.gid() && fchown(file, None, Some(old.gid())).is_err() {
         bits &= 0o707 | (bits << 3);
     }
+
+    // With an ACL, the group's bits are the most that its entries allow, so alone they would grant too much.
+    let mut acl = vec![0; MAX_ACL_BYTES];
+    if let Ok(length) = getxattr(target, ACL, &mut acl[..]) {
+        acl.truncate(length);
+        fsetxattr(file, ACL, &acl, XattrFlags::empty())?;
+    }
+
     // File systems that give all files the same mode may reject the call.
-    if bits != new.mode() & 0o777 {
+    if bits != file.metadata()?.mode() & 0o777 {
         file.set_permissions(Permissions::from_mode(bits))?;
     }
 

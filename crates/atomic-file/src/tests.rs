@@ -120,3 +120,23 @@ fn pipes_and_open_descriptors_are_written_in_place() {
     replace(Path::new(&format!("/dev/fd/{}", log.as_raw_fd())), b" and new", PRIVATE).unwrap();
     assert_eq!(fs::read(&path).unwrap(), b"old and new");
 }
+
+#[test]
+fn replaced_file_keeps_its_acl() {
+    // Only the owner and user 1234 may read. Each entry has a tag, permissions and an ID.
+    let entries =
+        [(1_u16, 6_u16, u32::MAX), (2, 4, 1_234), (4, 0, u32::MAX), (16, 4, u32::MAX), (32, 0, u32::MAX)];
+    let mut acl = 2_u32.to_le_bytes().to_vec();
+    for (tag, permissions, id) in entries {
+        acl.extend([&tag.to_le_bytes()[..], &permissions.to_le_bytes(), &id.to_le_bytes()].concat());
+    }
+    let (dir, path) = old_file(0o600);
+    if rustix::fs::setxattr(&path, ACL, &acl, XattrFlags::empty()).is_err() {
+        return kvorum_test_support::skip("the file system has no ACLs");
+    }
+
+    persist(NamedTempFile::new_in(&dir).unwrap(), &path, PRIVATE).unwrap();
+    let mut kept = vec![0; acl.len()];
+    getxattr(&path, ACL, &mut kept[..]).unwrap();
+    assert_eq!((kept, mode_of(&path)), (acl, 0o640));
+}
