@@ -61,7 +61,10 @@ fn is_near_miss(name: &str, option: &str) -> bool {
     // `HTTP_ADDRESS` means `HTTP_ADDR`, but `NAMESPACE` does not mean `NAME`.
     let extends_last_word =
         option.contains('_') && name.strip_prefix(option).is_some_and(|rest| !rest.contains('_'));
+    // `ARCHIVE_KEY` means `ARCHIVE_KEY_FILE`, but `KEY` is the CLI's.
+    let lacks_file = name.contains('_') && option.strip_suffix("_FILE") == Some(name);
     extends_last_word
+        || lacks_file
         || strsim::osa_distance(name, option) <= MAX_EDITS.min(option.len() / CHARACTERS_PER_EDIT)
 }
 
@@ -81,6 +84,7 @@ mod tests {
             ("ARCHVIE_URI", "ARCHIVE_URL"),
             ("archive-url", "ARCHIVE_URL"),
             ("DATADIR", "DATA_DIR"),
+            ("ARCHIVE_KEY", "ARCHIVE_KEY_FILE"),
             ("JION", "JOIN"),
             ("CONFG", "CONFIG"),
             ("ADVERTISE_ADDRESS", "ADVERTISE_ADDR"),

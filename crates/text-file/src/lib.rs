@@ -95,8 +95,13 @@ pub fn read_pem_from(source: impl Read) -> io::Result<String> {
         !before.is_empty() && !is_commented_out
     };
 
+    let text = read_from(source, MAX_BYTES).map_err(|error| {
+        let reason = "it is not PEM text; convert DER or PKCS #12 with openssl, or save the text as UTF-8";
+        if error.kind() == ErrorKind::InvalidData { io::Error::new(error.kind(), reason) } else { error }
+    })?;
+
     let mut pem = String::new();
-    for (index, line) in read_from(source, MAX_BYTES)?.split_inclusive('\n').enumerate() {
+    for (index, line) in text.split_inclusive('\n').enumerate() {
         // `cat` keeps the mark of each file in a bundle, and adds no newline where a file lacks its last one.
         let line = line.replace('\u{feff}', "").replace("----------BEGIN ", "-----\n-----BEGIN ");
         if line.split(['\n', '\r']).any(hides_block) {
@@ -172,6 +177,11 @@ mod tests {
                 assert_eq!(read_pem_from(bundle.as_slice()).unwrap(), format!("{block}\n{block}"));
             }
         }
+    }
+
+    #[test]
+    fn der_is_not_mistaken_for_text_in_another_encoding() {
+        assert!(read_pem_from(&b"\x30\x82\x01\x00"[..]).unwrap_err().to_string().contains("convert DER"));
     }
 
     #[test]

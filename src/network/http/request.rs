@@ -511,6 +511,8 @@ fn parse_timeout(given: &header::HeaderValue) -> Result<Duration, HttpError> {
 }
 
 fn read_json<T: DeserializeOwned>(body: &[u8], expected: &str) -> Result<T, HttpError> {
+    // `curl -d @FILE` sends the file's byte order mark, which RFC 8259 lets a parser ignore.
+    let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
     kvorum_json::from_slice(body).map_err(|error| {
         let path = json_path::locate::<T>(body, &error).map_or_default(|path| format!("{path}: "));
         let error: String = error.to_string().chars().take(256).collect();
