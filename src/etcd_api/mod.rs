@@ -154,6 +154,7 @@ impl EtcdApi {
 
         // The gateway translates JSON to gRPC, and passes it through the same interceptor.
         let limits = GatewayLimits {
+            max_message_bytes: limit,
             max_streamed_bytes: 2 * MAX_STREAMED_BYTES,
             // Base64 expands three bytes to four, and field names and quotes add more.
             max_document_bytes: limit.saturating_mul(2),

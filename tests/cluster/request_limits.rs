@@ -35,6 +35,14 @@ async fn request_without_values_has_a_small_limit_that_fits_the_longest_keys() {
     let rejection = http.post(addr, "/v3/cluster/member/add", &json!({"peerURLs": vec![""; 20_000]})).await;
     assert_eq!(rejection.json()["message"], "etcdserver: request is too large");
 
+    let put = json!({"key": "aw==", "value": STANDARD.encode(vec![0; 9 << 20])});
+    let rejection = http.post(addr, "/v3/kv/put", &put).await;
+    assert!(
+        rejection.status == 413 && rejection.text().contains("max_request_bytes"),
+        "{}",
+        rejection.text()
+    );
+
     let [key, end] = [1_u8, 2].map(|byte| STANDARD.encode(vec![byte; 64 << 10]));
     let range = json!({"key": key, "range_end": end});
     let role = "r".repeat(64 << 10);

@@ -152,10 +152,8 @@ impl RequestBytes {
 
     /// Returns the error for a single request with this many `operations` that does not fit.
     pub(super) fn reject(&self, operations: usize) -> Status {
-        if operations >= MANY_OPERATIONS {
-            return too_many_operations();
-        }
         match self.exceeded_limit() {
+            Some(_) if operations >= MANY_OPERATIONS => too_many_operations(),
             Some((needed, limit)) => Error::never_fits(needed, limit, "max_inflight_bytes").into(),
             None => self.overloaded(),
         }

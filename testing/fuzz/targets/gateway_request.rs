@@ -30,7 +30,11 @@ fuzz_target!(|data: &[u8]| {
     let chunk_size = usize::from(*chunk_size % 64) + 1;
 
     let service = CannedService { reply: Bytes::copy_from_slice(reply), chunk_size };
-    let limits = GatewayLimits { max_document_bytes: MAX_DOCUMENT, max_streamed_bytes: MAX_DOCUMENT };
+    let limits = GatewayLimits {
+        max_document_bytes: MAX_DOCUMENT,
+        max_message_bytes: MAX_DOCUMENT,
+        max_streamed_bytes: MAX_DOCUMENT,
+    };
     let mut request = Request::new(chunked_body(Bytes::copy_from_slice(body), chunk_size, None));
     *request.method_mut() = http::Method::POST;
     *request.uri_mut() = http::Uri::from_static(method.http_paths[0]);

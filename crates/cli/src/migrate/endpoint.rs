@@ -485,6 +485,10 @@ impl Side {
             ("grpc: received message larger than max", "--max-request-bytes"),
             ("etcdserver: too many operations", "--max-txn-ops"),
         ];
+        // Kvorum's message for another limit names that itself.
+        if status.message().contains("inflight_bytes") {
+            return None;
+        }
         let (_, option) = limits.into_iter().find(|(message, _)| status.message().starts_with(message))?;
         Some(format!("increase {option} on {}", self.name))
     }

@@ -47,6 +47,8 @@ pub struct ProtobufLength(pub usize);
 pub struct GatewayLimits {
     /// Maximum size of the JSON body of a single-request RPC.
     pub max_document_bytes: usize,
+    /// Maximum size of that request as protobuf, unless its method has a limit of its own.
+    pub max_message_bytes: usize,
     /// Maximum size of one request in a stream.
     pub max_streamed_bytes: usize,
 }
@@ -256,10 +258,11 @@ where
         offload(bytes.len(), move || to_protobuf(&bytes)).await?.map_err(|error| malformed(&error))?;
 
     // The service's own error would become a 429, which invites a retry.
-    if method.max_request_bytes().is_some_and(|max| message.len() > max) {
-        return Err(response::too_large());
+    match method.max_request_bytes() {
+        Some(max) if message.len() > max => Err(response::too_large()),
+        None if message.len() > limits.max_message_bytes => Err(response::beyond_max_request_bytes()),
+        Some(_) | None => Ok(message),
     }
-    Ok(message)
 }
 
 /// Returns the next piece of the response to a unary RPC.

@@ -75,7 +75,16 @@ pub fn error_response(status: &Status) -> Response<Body> {
 /// Returns the HTTP status of an error. What can never fit gets 413, for which gRPC has no code.
 fn error_http_status(status: &Status) -> StatusCode {
     let code = status.metadata().get("kvorum-error").and_then(|code| code.to_str().ok());
-    if matches!(code.map(ErrorCode::from), Some(ErrorCode::TooLarge | ErrorCode::ResponseTooLarge)) {
+    if matches!(
+        code.map(ErrorCode::from),
+        Some(
+            ErrorCode::TooLarge
+                | ErrorCode::ResponseTooLarge
+                | ErrorCode::DeletionTooLarge
+                | ErrorCode::RewriteTooLarge
+                | ErrorCode::ScanTooLarge
+        )
+    ) {
         return StatusCode::PAYLOAD_TOO_LARGE;
     }
     http_status(status.code())
@@ -106,6 +115,13 @@ pub(super) fn stream_error_line(status: &Status) -> Bytes {
 /// Returns the error for an oversized request, in etcd's wording.
 pub(super) fn too_large() -> Status {
     Status::invalid_argument("etcdserver: request is too large")
+}
+
+/// Returns the error for a request with values that is too large for the service to receive.
+pub(super) fn beyond_max_request_bytes() -> Status {
+    let mut status = Status::invalid_argument("etcdserver: request is too large: see max_request_bytes");
+    status.metadata_mut().insert("kvorum-error", MetadataValue::from_static("too_large"));
+    status
 }
 
 /// Returns the error for a transaction that is nested too deeply, as the service would.

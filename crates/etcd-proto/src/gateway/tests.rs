@@ -177,7 +177,8 @@ impl Maintenance for Echo {
     }
 }
 
-const LIMITS: GatewayLimits = GatewayLimits { max_document_bytes: 200, max_streamed_bytes: 200 };
+const LIMITS: GatewayLimits =
+    GatewayLimits { max_document_bytes: 200, max_message_bytes: 200, max_streamed_bytes: 200 };
 
 impl Service<Request<Body>> for Echo {
     type Response = http::Response<Body>;
