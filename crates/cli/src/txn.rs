@@ -22,8 +22,8 @@ use crate::kv::confirm_deleting_everything;
 use crate::output::Io;
 use clauses::Clauses;
 
-/// Limits on the structure of a document, which takes far more memory once parsed. The largest transaction has 32,768
-/// operations and comparisons, each with a few objects and fields.
+/// Limits on the structure of a document, which takes far more memory once parsed. By default, a transaction has at most
+/// 32,768 operations and comparisons, each with a few objects and fields.
 const MAX_CONTAINERS: usize = 5 * 32_768;
 const MAX_COMMAS: usize = 16 * 32_768;
 
@@ -126,10 +126,9 @@ fn parse_document(document: &[u8]) -> Result<Value, Failure> {
         return Ok(Value::Null);
     }
     if outline.containers > MAX_CONTAINERS || outline.commas > MAX_COMMAS {
-        let message = "the transaction has more operations than any cluster accepts";
-        return Err(
-            Failure::failed(ErrorCode::TooManyOperations, message).hint("split it, or use `kvorum import`")
-        );
+        let message = "the transaction has too many operations for this command";
+        return Err(Failure::failed(ErrorCode::TooManyOperations, message)
+            .hint("split it, or send it to POST /v1/txn"));
     }
 
     serde_json::from_slice(document).map_err(|error| {
