@@ -320,8 +320,7 @@ pub(in crate::network) async fn txn(mut ctx: HttpRequestContext) -> Result<HttpR
     let idempotency = ctx.idempotency()?;
 
     let mut permit = ctx.admit().await?;
-    let body: TxnBody =
-        ctx.json_of_objects(&mut permit, EXPECTED, size_of::<CompareBody>(), check_outline).await?;
+    let body: TxnBody = ctx.json_of_objects(&mut permit, EXPECTED, size_of::<Op>(), check_outline).await?;
     let txn = body.into_txn(&JsonPath::Root, 1)?;
     let (revision, outcome) = ctx.caller().txn(txn.clone(), idempotency, consistency).await?;
 
