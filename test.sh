@@ -114,8 +114,8 @@ TOOLCHAIN=(cargo rustc rustdoc rustup)
 # Utilities that every Debian or Ubuntu system has, even a minimal container.
 BASE_UTILITIES=(
     awk base64 basename bash cat chmod cksum cp cut date dd df diff dirname env fallocate find flock grep gzip head
-    install ln ls mkdir mktemp mv nproc printf prlimit readlink realpath rm sed seq sh sha256sum sleep sort split
-    stat tail tar tee timeout touch tr true false uname unshare wc xargs
+    install ln ls mkdir mkfifo mktemp mv nproc printf prlimit readlink realpath rm sed seq sh sha256sum sleep sort
+    split stat tail tar tee timeout touch tr true false uname unshare wc xargs
 )
 
 # bare COMMAND...: runs a command with only those programs on its PATH. A test that needs another one then fails on

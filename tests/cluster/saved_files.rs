@@ -69,8 +69,9 @@ async fn malformed_text_is_rejected_by_name() {
         for command in
             ["import", "txn", "user add bob --new-password-file", "get k --token-file", "cert show"]
         {
+            let remedy = if command == "cert show" { "save the text as UTF-8" } else { "save it as UTF-8" };
             let command = format!("kvorum {command} saved.txt");
-            rejected(&operator, &command, &["saved.txt", "save it as UTF-8"], &cluster).await;
+            rejected(&operator, &command, &["saved.txt", remedy], &cluster).await;
         }
     }
 }
