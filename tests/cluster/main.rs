@@ -68,6 +68,8 @@ mod lease_list;
 #[cfg(test)]
 mod leases;
 #[cfg(test)]
+mod line_diffs;
+#[cfg(test)]
 mod locks;
 #[cfg(test)]
 mod membership;

@@ -22,9 +22,9 @@ pub(crate) const HELP: &str = help!(
 
 REV is a revision, as a plain number. TIME is '2026-12-12 14:03' (UTC, or with an offset such as
 +01:00), an age such as 10m, or @ and Unix seconds. Lines starting with - show the earlier state,
-lines starting with + the later one. Long text is shortened to the part around the first difference,
-and binary values are shown as their size and a SHA-256 prefix. The exit code is 0 whether or not
-the states differ.
+lines starting with + the later one. Text of several lines is compared by lines, below its key. A
+long single line is shortened to the part around the first difference, and binary values are shown
+as their size and a SHA-256 prefix. The exit code is 0 whether or not the states differ.
 
 The cluster keeps 24 hours of history by default. With --archive, both states are read from a
 backup, an etcd snapshot or an archive, and no running node is needed."

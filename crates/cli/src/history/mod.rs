@@ -9,6 +9,7 @@ mod changes;
 mod compare;
 mod deletions;
 mod diff;
+mod line_diff;
 mod render;
 mod selection;
 mod shell_hint;

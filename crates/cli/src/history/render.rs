@@ -6,6 +6,7 @@ use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 use super::compare::Difference;
+use super::line_diff::{LineDiff, reveal};
 use super::state::State;
 use crate::args::Format;
 use crate::failure::Failure;
@@ -89,18 +90,23 @@ impl Printer {
     fn text(&self, io: &mut Io<'_>, difference: &Difference) -> Result<(), Failure> {
         let Difference { key, from, to } = difference;
         let key = escape(key);
+        let (sign, style) = match (from, to) {
+            (None, _) => ('+', GOOD),
+            (_, None) => ('-', BAD),
+            (Some(_), Some(_)) => ('~', WARNING),
+        };
         if self.keys_only {
-            let (sign, style) = match (from, to) {
-                (None, _) => ('+', GOOD),
-                (_, None) => ('-', BAD),
-                (Some(_), Some(_)) => ('~', WARNING),
-            };
             return io.styled_line(style, &format!("{sign} {key}"));
         }
 
-        // A lease is shown only if nothing else differs.
         let before = value(from.as_ref());
         let after = value(to.as_ref());
+        if let Some(lines) = LineDiff::new(before, after) {
+            io.raw_line(&io.paint(style, &format!("{sign} {key}\t{}", lines.label())))?;
+            return lines.print(io);
+        }
+
+        // A lease is shown only if nothing else differs.
         let lease = |item: &Item| match item.lease {
             _ if !difference.is_lease_only() => String::new(),
             Some(lease) => format!("\t(lease {lease})"),
@@ -167,7 +173,7 @@ pub(super) fn render_value(value: &[u8], other: &[u8]) -> String {
         }
     };
     if text.len() <= MAX_VALUE_CHARS {
-        return escape(value);
+        return reveal(text);
     }
 
     // Start the excerpt shortly before the first difference.
@@ -180,7 +186,7 @@ pub(super) fn render_value(value: &[u8], other: &[u8]) -> String {
     let excerpt: String = text.get(start..).unwrap_or_default().chars().take(MAX_VALUE_CHARS).collect();
     let before = if start > 0 { "…" } else { "" };
     let after = if start + excerpt.len() < text.len() { "…" } else { "" };
-    format!("{before}{}{after} ({})", escape(excerpt.as_bytes()), human_size(value.len() as u64))
+    format!("{before}{}{after} ({})", reveal(&excerpt), human_size(value.len() as u64))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use clap::Args;
 use kvorum_client::{Client, ErrorCode, History, HistoryOptions, KeyVersion};
 
+use super::line_diff::LineDiff;
 use super::render::render_value;
 use super::selection::PrefixArg;
 use super::state::{State, storage_failure};
@@ -29,7 +30,8 @@ Deletions are listed as versions too. The cluster keeps 24 hours of history by d
 versions are in an archive or in backups. Each state in an archive has the history that the cluster
 had at that time: use --until to select an earlier state. Times, where recorded, show when the
 responding node or the archive received the revision. BY is the user, if authentication was enabled.
-The times from before a restore are only in the archive."
+The times from before a restore are only in the archive. Changes to a text of several lines follow
+the list, as a diff by lines."
 );
 
 /// Arguments of `history`.
@@ -77,12 +79,22 @@ impl HistoryArgs {
 pub(crate) async fn history(args: HistoryArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let keys = args.prefix.select(args.key);
     let key = keys.key.clone();
-    let history = match &args.stored {
+    let (history, preceding) = match &args.stored {
         Some(_) if keys.is_prefix => {
             return Err(Failure::usage("the history in an archive can be listed only for one key")
                 .hint("`kvorum diff` compares the keys under a prefix"));
         }
-        Some(past) => past.0.versions(&key, None, args.limit).map_err(|message| storage_failure(&message))?,
+        Some(past) => {
+            let read = |before, limit| {
+                past.0.versions(&key, before, limit).map_err(|message| storage_failure(&message))
+            };
+            let history = read(None, args.limit)?;
+            let preceding = match needs_preceding(&history, io) {
+                Some(oldest) => read(Some(oldest), 1)?.versions.pop(),
+                None => None,
+            };
+            (history, preceding)
+        }
         None => {
             let client = args.client.client()?;
             let (after, before) = resolve_interval(&client, args.since, args.until).await?;
@@ -94,7 +106,11 @@ pub(crate) async fn history(args: HistoryArgs, io: &mut Io<'_>) -> Result<(), Fa
             let mut history = read_from_cluster(&client, &key, before, args.limit).await?;
             history.more &= history.versions.last().map(|it| it.revision) > after;
             history.versions.retain(|it| Some(it.revision) > after);
-            history
+            let preceding = match needs_preceding(&history, io) {
+                Some(oldest) => read_from_cluster(&client, &key, Some(oldest), 1).await?.versions.pop(),
+                None => None,
+            };
+            (history, preceding)
         }
     };
 
@@ -114,7 +130,14 @@ pub(crate) async fn history(args: HistoryArgs, io: &mut Io<'_>) -> Result<(), Fa
     if io.is_json() {
         return io.json(&json(&key, &history));
     }
-    print_versions(&history, args.since.is_some(), io)
+    print_versions(&history, preceding.as_ref(), args.since.is_some(), io)
+}
+
+/// Returns the oldest listed revision, if its diff by lines needs the version that precedes it.
+fn needs_preceding(history: &History, io: &Io<'_>) -> Option<i64> {
+    let oldest = history.versions.last()?;
+    let is_multiline = line_diff(oldest, Some(b"".as_slice())).is_some();
+    (is_multiline && !is_creation(oldest) && !io.is_json()).then_some(oldest.revision)
 }
 
 /// Resolves `--since` and `--until` to exclusive bounds on the revision.
@@ -140,11 +163,26 @@ async fn revision_at(client: &Client, point: Option<PointInTime>) -> Result<Opti
     Ok(Some(State::at(client, point).await?.revision()))
 }
 
-/// Prints the versions as a table, and says where to find earlier ones.
-fn print_versions(history: &History, has_since: bool, io: &mut Io<'_>) -> Result<(), Failure> {
-    let older = history.versions.iter().skip(1).map(value).chain([Bytes::new()]).collect::<Vec<_>>();
-    let rows = history.versions.iter().zip(&older).map(|(version, older)| row(version, older));
+/// Prints the versions as a table, then their diffs by lines, and says where to find earlier ones. `preceding` is
+/// the version before the oldest one, if known.
+fn print_versions(
+    history: &History,
+    preceding: Option<&KeyVersion>,
+    has_since: bool,
+    io: &mut Io<'_>,
+) -> Result<(), Failure> {
+    let is_complete = history.versions.last().is_some_and(is_creation);
+    let preceding = if is_complete { Some(Bytes::new()) } else { preceding.map(value) };
+    let older: Vec<_> = history.versions.iter().skip(1).map(value).map(Some).chain([preceding]).collect();
+    let rows = history.versions.iter().zip(&older).map(|(version, older)| row(version, older.as_deref()));
     io.rows(&["REVISION", "TIME", "BY", "CHANGE", "VALUE"], rows)?;
+
+    for (version, older) in history.versions.iter().zip(&older) {
+        if let Some(lines) = line_diff(version, older.as_deref()) {
+            io.lines(&format!("\nrevision {}:", version.revision))?;
+            lines.print(io)?;
+        }
+    }
 
     // A key is created with version 1, so a higher version in the oldest row means that earlier ones are missing.
     let oldest = history.versions.last().and_then(|oldest| oldest.item.as_ref());
@@ -185,24 +223,36 @@ async fn read_from_cluster(
     Ok(all)
 }
 
+fn is_creation(version: &KeyVersion) -> bool {
+    version.item.as_ref().is_some_and(|item| item.version == 1)
+}
+
 fn value(version: &KeyVersion) -> Bytes {
     version.item.as_ref().and_then(|item| item.value.clone()).unwrap_or_default()
 }
 
-/// Formats a version as a table row. `older` is the previous version's value.
-fn row(version: &KeyVersion, older: &Bytes) -> Vec<String> {
+/// Returns the diff by lines from the `older` value to the one that `version` has put, if there is one.
+fn line_diff<'a>(version: &'a KeyVersion, older: Option<&'a [u8]>) -> Option<LineDiff<'a>> {
+    LineDiff::new(older?, version.item.as_ref()?.value.as_deref().unwrap_or_default())
+}
+
+/// Formats a version as a table row. `older` is the previous version's value, if known.
+fn row(version: &KeyVersion, older: Option<&[u8]>) -> Vec<String> {
     let change = match &version.item {
         None => "deleted".to_owned(),
         Some(item) if item.version == 1 => "created".to_owned(),
         Some(item) => format!("version {}", item.version),
     };
-    let rendered = version.item.as_ref().map(|_| render_value(&value(version), older));
+    let rendered = match line_diff(version, older) {
+        Some(lines) => lines.label(),
+        None => render_value(&value(version), older.unwrap_or_default()),
+    };
     vec![
         version.revision.to_string(),
         or_dash(version.time_ms.map(format_time)),
         or_dash(version.author.as_ref().map(authors::name)),
         change,
-        rendered.unwrap_or_default(),
+        rendered,
     ]
 }
 
