@@ -42,6 +42,8 @@ mod etcd_flags;
 #[cfg(test)]
 mod etcd_services;
 #[cfg(test)]
+mod export_directory;
+#[cfg(test)]
 mod failover;
 #[cfg(test)]
 mod fd_limit;

@@ -139,7 +139,7 @@ pub fn persist(file: NamedTempFile, target: &Path, mode: Mode) -> io::Result<()>
 }
 
 /// Gives `file` the group, ACL, mode and owner of the `old` one at `target`.
-fn inherit(file: &File, old: &Metadata, target: &Path, mode: Mode) -> io::Result<()> {
+pub fn inherit(file: &File, old: &Metadata, target: &Path, mode: Mode) -> io::Result<()> {
     // In a shared directory, another user may have created the old file in order to read the new one.
     let new = file.metadata()?;
     if old.uid() != new.uid() && fs::metadata(parent_dir(target))?.mode() & STICKY != 0 {

@@ -1,7 +1,11 @@
-//! `export`: writes all keys and values at one revision as JSON lines.
+//! `export`: writes all keys and values at one revision as JSON lines, or with `--dir` as files.
 //!
 //! Only one page, and the TTLs of the leases, are in memory. A file is written under a temporary name and renamed when complete,
 //! so a file that exists is a complete export. Keys that are corrupt on all nodes are omitted and reported.
+
+mod directory;
+mod directory_plan;
+mod directory_writer;
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -17,6 +21,7 @@ use clap::Args;
 use kvorum_client::{Client, ErrorCode, Item, ListOptions, Range, Scan};
 use serde_json::json;
 
+use self::directory::DirectoryExport;
 use crate::args::{ClientArgs, help};
 use crate::atomic_file::{PRIVATE, Replacement, resolve};
 use crate::failure::{Exit, Failure};
@@ -29,6 +34,7 @@ pub(crate) const HELP: &str = help!(
     "  kvorum export --out backup.jsonl
   kvorum export --prefix config/ | gzip > config.jsonl.gz
   kvorum export --endpoints a:21001 | kvorum import --endpoints b:21001 -
+  kvorum export --prefix prod/billing/ --dir ./billing --prune
 
 Each line is one key: {\"key\":\"k\",\"value\":\"v\"}, with \"key_base64\" or \"value_base64\"
 for bytes that are not UTF-8. All keys are read at the same revision. Revisions,
@@ -36,7 +42,14 @@ versions, history, users, roles and quotas are not exported; `kvorum backup` has
 with a lease has its TTL in \"ttl\", and expires that many seconds after it is imported. Keys
 of locks and elections, and those whose lease has ended, are skipped.
 
-Keys that are corrupt on all nodes are omitted and reported; the exit code is then 4."
+Keys that are corrupt on all nodes are omitted and reported; the exit code is then 4.
+
+With --dir, each key becomes a file whose path is the rest of the key after the prefix, as
+`kvorum apply` reads it. Keys with a lease are skipped. Only files that differ are replaced, each
+atomically and with its old mode; new ones are readable only by you. Symbolic links are not
+followed. If a key is unreadable or cannot be a file, such as a/../b, a/, .git/config, or a beside
+a/b, no file is changed. --prune also replaces links and directories that are in a file's way. It
+keeps .git and names that start with two dots, and fails if there are no keys."
 );
 
 /// Arguments of `export`.
@@ -51,6 +64,12 @@ pub struct ExportArgs {
     /// Write to this file instead of standard output
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
+    /// Write one file for each key into this directory
+    #[arg(long, value_name = "DIR", conflicts_with = "out")]
+    dir: Option<PathBuf>,
+    /// With --dir: delete the files that belong to no key
+    #[arg(long, requires = "dir", conflicts_with = "out")]
+    prune: bool,
     /// Export the keys as they were at this revision
     #[arg(long, value_parser = clap::value_parser!(i64).range(1..))]
     revision: Option<i64>,
@@ -86,9 +105,16 @@ struct Gap {
 }
 
 pub(crate) async fn export(args: ExportArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    let range = args.prefix_option.or_argument(args.prefix)?.map_or(Range::All, Range::Prefix);
-    let options = ListOptions { range, revision: args.revision, ..ListOptions::default() };
+    let prefix = args.prefix_option.or_argument(args.prefix)?;
     let client = args.client.client()?;
+    if let Some(dir) = &args.dir {
+        let prefix = prefix.unwrap_or_default();
+        let export = DirectoryExport { prefix, revision: args.revision, dir, prune: args.prune };
+        return export.run(&client, io).await;
+    }
+
+    let range = prefix.map_or(Range::All, Range::Prefix);
+    let options = ListOptions { range, revision: args.revision, ..ListOptions::default() };
     let scan = client.scan(options);
 
     // The summary must not end up among the keys.

@@ -23,6 +23,7 @@ mod export;
 mod failure;
 pub mod history;
 mod import;
+mod key_files;
 mod kv;
 mod lease;
 mod local;
@@ -147,7 +148,7 @@ pub enum Command {
     /// Bump the revision past any that clients have seen, after a restore
     #[command(after_help = bump_revision::HELP)]
     BumpRevision(Box<BumpArgs>),
-    /// Export all keys and values, except locks, as JSON lines
+    /// Export all keys and values, except locks, as JSON lines or as files
     #[command(after_help = export::HELP)]
     Export(Box<ExportArgs>),
     /// Import keys from JSON lines or from an etcd snapshot
