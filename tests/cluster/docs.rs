@@ -275,9 +275,13 @@ fn line_matching_ignores_numbers_but_not_words() {
 
 #[test]
 fn every_marked_block_is_run() {
-    let tests =
-        [include_str!("disaster_recovery.rs"), include_str!("runbooks.rs"), include_str!("full_disk.rs")]
-            .concat();
+    let tests = [
+        include_str!("configuration_guide.rs"),
+        include_str!("disaster_recovery.rs"),
+        include_str!("runbooks.rs"),
+        include_str!("full_disk.rs"),
+    ]
+    .concat();
     let manual = manual();
     let names = manual.split("<!-- run: ").skip(1).map(|rest| rest.split_once(" -->").unwrap().0);
     let is_run =

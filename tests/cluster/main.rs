@@ -6,6 +6,8 @@
 
 // The attribute tells Clippy that the helpers are test code too.
 #[cfg(test)]
+mod apply;
+#[cfg(test)]
 mod archive_target;
 #[cfg(test)]
 mod auth;
@@ -25,6 +27,8 @@ mod cli;
 mod cluster_secret;
 #[cfg(test)]
 mod config_mismatch;
+#[cfg(test)]
+mod configuration_guide;
 #[cfg(test)]
 mod corruption;
 #[cfg(test)]

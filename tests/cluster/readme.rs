@@ -135,12 +135,10 @@ async fn run_page(page: &str, obeys_banner: bool) {
             let check =
                 async || check_output(step, &operator.run(&step.command, &no_cluster).await.1, line_matches);
             eventually(&step.command, check).await;
-        } else if obeys_banner && let Some((_, undo)) = printed.split_once("to undo: ") {
+        } else if obeys_banner && step.command.starts_with("kvorum undo ") {
+            let (_, undo) = printed.split_once("to undo: ").unwrap();
             printed = operator.ok(&format!("{} --yes", undo.lines().next().unwrap()), &no_cluster).await;
-            assert!(
-                step.command.starts_with("kvorum undo ") && printed.contains("restored 2 keys"),
-                "{printed}"
-            );
+            assert!(printed.contains("restored 2 keys"), "{printed}");
         } else {
             printed = operator.ok(&step.command, &no_cluster).await;
             let is_same: fn(&str, &str) -> bool =

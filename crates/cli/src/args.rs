@@ -21,7 +21,7 @@ pub use connection::{ClusterAccess, ConnectionArgs};
 /// Default timeout, including retries, of the requests of a long-running command.
 pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 /// The ceiling of the server's `max_value_bytes`. No cluster accepts a larger value.
-const MAX_VALUE_BYTES: u64 = 32 << 20;
+pub(crate) const MAX_VALUE_BYTES: u64 = 32 << 20;
 
 /// Builds the help text after a command's options: examples and exit codes.
 macro_rules! help {

@@ -25,7 +25,8 @@ use crate::args::{ClientArgs, LONG_TIMEOUT, help};
 use crate::failure::Failure;
 use crate::one_per_revision::{self, OnePerRevision};
 use crate::output::{Io, Object, is_regular, pluralize};
-use json_lines::{CONVERSIONS, LineSource};
+use json_lines::CONVERSIONS;
+pub(crate) use json_lines::LineSource;
 
 pub(crate) const HELP: &str = help!(
     "  kvorum import backup.jsonl
@@ -93,17 +94,17 @@ pub struct ImportArgs {
 
 /// A key and value to import.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Record {
-    key: Bytes,
-    value: Bytes,
+pub(crate) struct Record {
+    pub(crate) key: Bytes,
+    pub(crate) value: Bytes,
     /// The TTL in seconds after which the key expires, if it had a lease.
-    ttl: Option<u64>,
+    pub(crate) ttl: Option<u64>,
     /// Its position in the source, starting at 1.
     line: u64,
 }
 
 /// A stream of records to import.
-trait Source {
+pub(crate) trait Source {
     /// What record positions count, for messages: lines or keys.
     const UNIT: &'static str;
 

@@ -64,7 +64,7 @@ use compact::CompactArgs;
 use export::ExportArgs;
 use failure::{Exit, Failure};
 pub use failure::{print_error, print_multiline_error};
-use history::{DiffArgs, HistoryArgs, UndoArgs};
+use history::{ApplyArgs, DiffArgs, HistoryArgs, UndoArgs};
 use import::ImportArgs;
 use kv::{DelArgs, GetArgs, PutArgs};
 use lease::LeaseAction;
@@ -118,6 +118,9 @@ pub enum Command {
     /// Print changes to keys as they happen
     #[command(after_help = watch::HELP)]
     Watch(Box<WatchArgs>),
+    /// Make a prefix equal to a directory, an export or another prefix, atomically
+    #[command(after_help = history::APPLY_HELP)]
+    Apply(Box<ApplyArgs>),
     /// Show the versions of a key, including deletions
     #[command(after_help = history::HISTORY_HELP)]
     History(Box<HistoryArgs>),
@@ -223,6 +226,7 @@ impl Command {
             Self::Watch(args) => &args.client,
             Self::History(args) => return args.client.used_if(args.needs_cluster()),
             Self::Diff(args) => return args.client.used_if(args.needs_cluster()),
+            Self::Apply(args) => &args.client,
             Self::Undo(args) => &args.client,
             Self::Lease(action) => action.client(),
             Self::Lock(args) => &args.client,
@@ -330,6 +334,7 @@ async fn dispatch(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>
         Command::Scan(args) => scan::scan(*args, io).await,
         Command::Txn(args) => txn::txn(*args, io).await,
         Command::Watch(args) => watch::watch(*args, io).await,
+        Command::Apply(args) => history::apply(*args, io).await,
         Command::History(args) => history::history(*args, io).await,
         Command::Diff(args) => history::diff(*args, io).await,
         Command::Undo(args) => history::undo(*args, io).await,

@@ -5,6 +5,9 @@
 
 use kvorum_client::{Client, Error, ListOptions, Range};
 
+use crate::failure::Failure;
+use crate::output::escape;
+
 /// kube-apiserver's default `--etcd-prefix`.
 const REGISTRY: &str = "/registry/";
 /// kube-apiserver starts any other prefix with this too.
@@ -35,6 +38,30 @@ impl OnePerRevision {
         }
         let has_other_prefix = has_keys(client, COMPACTION_KEY).await? && !has_keys(client, REGISTRY).await?;
         Ok(SplitKeys { prefix: Some(if has_other_prefix { ROOT } else { REGISTRY }) })
+    }
+
+    /// Returns whether each of `keys` gets its own revision, for a command that promises a single one.
+    ///
+    /// # Errors
+    /// A usage error if one of them is Kubernetes' and the option is not given, or the error of a read.
+    pub(crate) async fn choose(
+        self,
+        client: &Client,
+        mut keys: impl Iterator<Item = &[u8]> + Clone,
+    ) -> Result<bool, Failure> {
+        if let Some(choice) = self.one_per_revision {
+            return Ok(choice);
+        }
+        if !keys.clone().any(|key| key.starts_with(ROOT.as_bytes())) {
+            return Ok(false);
+        }
+
+        let split = self.resolve(client).await?;
+        let Some(key) = keys.find(|key| split.contains(key)) else { return Ok(false) };
+        let message = format!("{} belongs to Kubernetes, which assumes one key per revision", escape(key));
+        Err(Failure::usage(message).hint(
+            "add --one-per-revision, which is not atomic; if Kubernetes does not use it, --one-per-revision=false",
+        ))
     }
 }
 

@@ -2,9 +2,12 @@
 //!
 //! `history` and `diff` read either the live cluster's history or a stored one: a backup, an etcd snapshot or
 //! an archive. `undo` restores keys from either into the live cluster. This module does not know the stored
-//! formats; the caller supplies them as a [`HistorySource`].
+//! formats; the caller supplies them as a [`HistorySource`]. `apply` shares the comparison and the guarded writes
+//! of `undo`, but takes the wanted state from files or from another prefix.
 
+mod apply;
 mod authors;
+mod change;
 mod changes;
 mod compare;
 mod deletions;
@@ -27,6 +30,8 @@ use std::sync::Arc;
 
 pub use kvorum_client::{Author, History, Item, KeyVersion};
 
+pub use self::apply::ApplyArgs;
+pub(crate) use self::apply::{HELP as APPLY_HELP, apply};
 pub use self::diff::DiffArgs;
 pub(crate) use self::diff::{HELP as DIFF_HELP, diff};
 pub(crate) use self::shell_hint::ReusableOptions;
@@ -35,6 +40,8 @@ pub(crate) use self::undo::{HELP as UNDO_HELP, undo};
 pub use self::versions::HistoryArgs;
 pub(crate) use self::versions::{HELP as HISTORY_HELP, history};
 use crate::Command;
+use crate::failure::{Exit, Failure};
+use crate::output::Io;
 use crate::time_spec::PointInTime;
 
 /// A state stored outside the live cluster, with its history. Reads are blocking.
@@ -128,6 +135,15 @@ impl Command {
     pub fn format(&self) -> crate::Format {
         self.options().1
     }
+}
+
+/// Asks the user to confirm the writes that a preview has shown.
+fn confirm(io: &mut Io<'_>, question: &str) -> Result<bool, Failure> {
+    io.out.flush()?;
+    io.terminal.confirm(&format!("{question} [y/N] "))?.ok_or_else(|| {
+        Failure::new(Exit::Usage, "input", "nothing was changed: confirmation requires a terminal")
+            .hint("add --yes to write without confirmation, or --dry-run to preview the changes")
+    })
 }
 
 #[cfg(test)]

@@ -31,6 +31,9 @@ pub(super) struct Printer {
 }
 
 impl Printer {
+    /// The number of keys that a preview lists on a terminal, so that they do not scroll its start away.
+    pub(super) const MAX_PREVIEWED_KEYS: u64 = 40;
+
     pub(super) fn new(keys_only: bool) -> Self {
         Self { keys_only, max_listed: u64::MAX, separator: "\n", added: 0, removed: 0, changed: 0 }
     }
@@ -73,6 +76,14 @@ impl Printer {
         }
         // Flush so that a pipe's reader sees each batch immediately.
         Ok(io.out.flush()?)
+    }
+
+    /// Says how many keys were only counted, if any.
+    pub(super) fn print_unlisted(&self, io: &mut Io<'_>) -> Result<(), Failure> {
+        match self.count().saturating_sub(self.max_listed) {
+            0 => Ok(()),
+            more => io.line(&format!("… and {more} more; --dry-run lists all")),
+        }
     }
 
     /// Lists keys that an undo skips because of their lease. JSON output reports them in separate fields.

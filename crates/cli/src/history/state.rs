@@ -1,5 +1,6 @@
 //! Readable states of the key space, each at a fixed revision.
 
+use std::sync::Arc;
 use std::vec;
 
 use bytes::Bytes;
@@ -28,6 +29,8 @@ pub(super) enum State {
     Live(Box<Live>),
     /// A state from a backup, snapshot or archive.
     Stored(StoredState),
+    /// Keys that are not from any revision, in key order.
+    Listed { origin: String, items: Arc<[Item]> },
 }
 
 #[derive(Debug)]
@@ -75,6 +78,7 @@ impl State {
         match self {
             Self::Live(live) => live.revision,
             Self::Stored(past) => past.0.revision(),
+            Self::Listed { .. } => 0,
         }
     }
 
@@ -82,6 +86,7 @@ impl State {
         match self {
             Self::Live(live) => live.time_ms,
             Self::Stored(past) => past.0.time_ms(),
+            Self::Listed { .. } => None,
         }
     }
 
@@ -95,6 +100,7 @@ impl State {
                 None => format!("{revision}{time}"),
             },
             Self::Stored(past) => format!("{}, {revision}{time}", past.0.origin()),
+            Self::Listed { origin, .. } => origin.clone(),
         }
     }
 
@@ -103,6 +109,7 @@ impl State {
         match self {
             Self::Live(_) => None,
             Self::Stored(past) => Some(past.0.origin()),
+            Self::Listed { origin, .. } => Some(origin),
         }
     }
 
@@ -116,7 +123,7 @@ impl State {
         matches!(self, Self::Live(_))
     }
 
-    /// Returns a reader for `keys`. With `keys_only`, it may omit values.
+    /// Returns a reader for `keys`. With `keys_only`, it may omit values. Listed keys must all be among `keys`.
     pub(super) fn read(&self, keys: &Selection, keys_only: bool) -> Reader {
         match self {
             Self::Live(live) => {
@@ -131,6 +138,7 @@ impl State {
                 last: None,
                 page: Vec::new().into_iter(),
             },
+            Self::Listed { items, .. } => Reader::Listed { items: Arc::clone(items), next: 0 },
         }
     }
 
@@ -199,6 +207,7 @@ pub(super) async fn read_items(
 pub(super) enum Reader {
     Live(Box<Scan>),
     Stored { past: StoredState, keys: Selection, last: Option<Bytes>, page: vec::IntoIter<Item> },
+    Listed { items: Arc<[Item]>, next: usize },
 }
 
 impl Reader {
@@ -220,6 +229,7 @@ impl Reader {
                 }
                 Ok(item)
             }
+            Self::Listed { items, next } => Ok(items.get(*next).cloned().inspect(|_| *next += 1)),
         }
     }
 }

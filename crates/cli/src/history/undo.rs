@@ -55,9 +55,6 @@ The old values are saved under ~/.local/state/kvorum ($XDG_STATE_HOME) until the
 undo is interrupted, rerun the same command to finish it, even after a compaction."
 );
 
-/// The number of keys that a preview lists on a terminal, so that they do not scroll its start away.
-const MAX_PREVIEWED_KEYS: u64 = 40;
-
 /// Arguments of `undo`.
 #[derive(Debug, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "these are command-line flags")]
@@ -309,7 +306,7 @@ async fn preview(
     let mut planner = spec.open(saved).await?;
     let mut printer = Printer::new(false);
     if io.out_is_terminal && draft.is_some() {
-        printer.max_listed = MAX_PREVIEWED_KEYS;
+        printer.max_listed = Printer::MAX_PREVIEWED_KEYS;
     }
     Printer::begin(io, &spec.now, &spec.past)?;
 
@@ -339,9 +336,7 @@ async fn preview(
 
 /// Prints how many changes are planned, and how many of them were not listed.
 fn print_totals(printer: &Printer, io: &mut Io<'_>) -> Result<(), Failure> {
-    if let more @ 1.. = printer.count().saturating_sub(printer.max_listed) {
-        io.line(&format!("… and {more} more; --dry-run lists all"))?;
-    }
+    printer.print_unlisted(io)?;
     io.line(&if printer.count() == 0 { "nothing to undo".to_owned() } else { printer.summary() })
 }
 
@@ -419,13 +414,8 @@ fn announce_one_per_revision(draft: Option<&Draft>, io: &mut Io<'_>) -> Result<(
 
 /// Asks the user to confirm the writes.
 fn confirm(io: &mut Io<'_>, count: u64, past: &State, cluster: &str) -> Result<bool, Failure> {
-    io.out.flush()?;
     let keys = if count == 1 { "this key" } else { "these keys" };
-    let question = format!("Restore {keys} in {cluster} to revision {}? [y/N] ", past.revision());
-    io.terminal.confirm(&question)?.ok_or_else(|| {
-        Failure::new(Exit::Usage, "input", "nothing was changed: confirmation requires a terminal")
-            .hint("add --yes to write without confirmation, or --dry-run to preview the changes")
-    })
+    super::confirm(io, &format!("Restore {keys} in {cluster} to revision {}?", past.revision()))
 }
 
 /// Saves the confirmed `draft` in place of the `saved` plan, and writes its changes. A failed write leaves the

@@ -2,8 +2,7 @@
 //!
 //! Each key gets a nested transaction that changes it only if its `mod_revision` is still the one that was
 //! compared. A key that another client has written since stays unchanged, and all other keys in the
-//! transaction are restored at one revision. The nested transactions are grouped, because each operation list
-//! has a length limit.
+//! transaction are restored at one revision.
 //!
 //! That guard cannot detect a put followed by a delete, so the history is checked before each transaction,
 //! and again afterwards for the revisions in between. Each leased key is created in its own transaction: lock
@@ -13,11 +12,10 @@ use std::mem;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use kvorum_client::{
-    Compare, Error, ErrorCode, Operation, OperationResult, Put, Range, Relation, Target, Txn, TxnResponse,
-};
+use kvorum_client::{Error, ErrorCode, OperationResult, TxnResponse};
 use serde_json::Value;
 
+use super::change::{Change, SIZE_LIMIT_CODES, each_if_unchanged};
 use super::compare::Difference;
 use super::deletions::Deletions;
 use super::state::current_revision;
@@ -32,27 +30,6 @@ const MAX_TXN_KEYS: usize = 2_000;
 const MAX_TXN_BYTES: usize = 3 << 20;
 /// Per-key overhead in bytes, excluding the key and value.
 const KEY_OVERHEAD_BYTES: usize = 200;
-
-/// Error codes of transactions rejected for their size, which may succeed when split in half.
-const SIZE_LIMIT_CODES: [ErrorCode; 5] = [
-    ErrorCode::TooLarge,
-    ErrorCode::TooManyOperations,
-    ErrorCode::DeletionTooLarge,
-    ErrorCode::RewriteTooLarge,
-    ErrorCode::ScanTooLarge,
-];
-
-/// A key to restore.
-#[derive(Debug, Clone)]
-struct Change {
-    key: Bytes,
-    /// The `mod_revision` that the key must still have; zero if it must not exist.
-    expected: i64,
-    /// The value and lease to restore; `None` deletes the key.
-    past: Option<(Bytes, Option<i64>)>,
-    /// Set if the key is restored without its original lease.
-    lease_expired: bool,
-}
 
 /// Size of a set of changes as one transaction.
 #[derive(Debug, Default, Clone, Copy)]
@@ -73,21 +50,6 @@ impl TxnSize {
 
     pub(super) fn exceeds_transaction(self) -> bool {
         self.keys > 1 && (self.keys > MAX_TXN_KEYS || self.bytes > MAX_TXN_BYTES || self.is_exclusive)
-    }
-}
-
-impl Change {
-    fn guarded(&self) -> Operation {
-        let unchanged = Compare::new(&self.key, Relation::Equal, Target::ModRevision(self.expected));
-        let write = match &self.past {
-            Some((value, lease)) => {
-                let key = self.key.clone();
-                let value = Some(value.clone());
-                Operation::Put(Put { key, value, lease: *lease, ..Put::default() })
-            }
-            None => Operation::delete(Range::Key(self.key.clone())),
-        };
-        Operation::Txn(Txn::new().when(unchanged).then(write))
     }
 }
 
@@ -169,17 +131,7 @@ impl<'a> Writer<'a> {
         let lease_expired = self.spec.lease_expired(&difference).await?;
         self.size.add(&difference);
         self.size.is_exclusive |= self.split.contains(&difference.key);
-        let Difference { key, from, to } = difference;
-        let past = to.map(|item| {
-            let lease = if lease_expired { None } else { item.lease };
-            (item.value.unwrap_or_default(), lease)
-        });
-        self.pending.push(Change {
-            key,
-            expected: from.map_or(0, |from| from.mod_revision),
-            past,
-            lease_expired,
-        });
+        self.pending.push(Change::new(difference, lease_expired));
         Ok(())
     }
 
@@ -194,7 +146,7 @@ impl<'a> Writer<'a> {
             }
 
             // If the transaction is too large or names an expired lease, adjust its changes and queue them again.
-            let outcome = self.spec.client.txn(&transaction(&changes)).await;
+            let outcome = self.spec.client.txn(&each_if_unchanged(&changes)).await;
             match outcome {
                 Ok(response) => {
                     let written = self.record_outcome(changes, &response)?;
@@ -241,10 +193,10 @@ impl<'a> Writer<'a> {
         }
         if self.deletions.advance(revision - 1).await? {
             let deleted = self.deletions.find_deleted(&absent_keys(written)).await?;
-            let deletion = |key| Change { key, expected: revision, past: None, lease_expired: false };
+            let deletion = |key| Change { key, expected: revision, to: None, lease_expired: false };
             let deletions: Vec<_> = deleted.into_iter().map(deletion).collect();
             if !deletions.is_empty() {
-                self.spec.client.txn(&transaction(&deletions)).await?;
+                self.spec.client.txn(&each_if_unchanged(&deletions)).await?;
             }
             if let Some(batch) = self.batches.last_mut() {
                 batch.keys -= deletions.len() as u64;
@@ -264,8 +216,7 @@ impl<'a> Writer<'a> {
         let Some(expired) = expired.and_then(Value::as_i64) else { return false };
         let mut found = false;
         changes.retain_mut(|change| {
-            if change.past.as_mut().and_then(|(_, lease)| lease.take_if(|lease| *lease == expired)).is_none()
-            {
+            if change.to.as_mut().and_then(|(_, lease)| lease.take_if(|lease| *lease == expired)).is_none() {
                 return true;
             }
             found = true;
@@ -318,14 +269,6 @@ pub(super) fn uncertain() -> Failure {
 /// Returns the keys that the changes expect to be absent.
 fn absent_keys(changes: &[Change]) -> Vec<Bytes> {
     changes.iter().filter(|change| change.expected == 0).map(|change| change.key.clone()).collect()
-}
-
-/// Builds one transaction from about √n groups of √n guarded changes.
-fn transaction(changes: &[Change]) -> Txn {
-    let width = changes.len().isqrt() + 1;
-    changes.chunks(width).fold(Txn::new(), |all, group| {
-        all.then(Operation::Txn(group.iter().fold(Txn::new(), |group, change| group.then(change.guarded()))))
-    })
 }
 
 /// Returns the results of a nested transaction.

@@ -24,7 +24,7 @@ pub(super) const CONVERSIONS: &str = r#"convert the input, and import the result
   without Base64:    jq -c 'select(.lease | not) | {key, key_base64, value, value_base64, ttl}' FILE"#;
 
 /// Lines of a file, or of standard input.
-pub(super) struct LineSource<'a> {
+pub(crate) struct LineSource<'a> {
     /// The text, decoded to UTF-8.
     input: Box<dyn BufRead + Send + 'a>,
     /// What messages call the input.
@@ -42,7 +42,7 @@ pub(super) struct LineSource<'a> {
 
 impl<'a> LineSource<'a> {
     /// Creates a source that skips the lines before `from_line`.
-    pub(super) fn new(input: impl BufRead + Send + 'a, name: &'a Path, from_line: u64, size: u64) -> Self {
+    pub(crate) fn new(input: impl BufRead + Send + 'a, name: &'a Path, from_line: u64, size: u64) -> Self {
         let input = Box::new(BufReader::new(kvorum_text_file::decode(input)));
         Self { input, name, from_line, is_eof: false, line: 0, read: 0, size }
     }
