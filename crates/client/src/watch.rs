@@ -272,7 +272,7 @@ impl WatchState {
         match message.event.as_str() {
             "created" => self.on_created(&message, &endpoint),
             "change" => self.on_change(&message, &endpoint),
-            "progress" => {
+            "progress" | "heartbeat" => {
                 let RevisionBody { revision } = decode(&message, &endpoint)?;
                 self.reset_backoff();
                 let is_duplicate = self.delivered.is_some_and(|delivered| revision <= delivered);

@@ -280,6 +280,28 @@ fn idle_watch_gets_heartbeat_events() {
 }
 
 #[test]
+fn heartbeat_advances_past_other_keys_and_follows_own_changes() {
+    let t = Fixture::new();
+    t.put(b"before", b"");
+    let mut stream = Stream::open(&t, "/v1/watch?key=a&progress=false", &[]);
+    stream.expect("created", 2, &json!({"revision": 2}));
+    t.put(b"a", b"");
+    t.put(b"other", b"");
+
+    // An idle stream gets one chunk per second.
+    let advanced = "event: heartbeat\ndata: {\"revision\":4}\nid: 4\n\n";
+    let mut text = String::new();
+    for _ in 0..60 {
+        text += &stream.client.chunk().unwrap();
+        if text.contains(advanced) {
+            break;
+        }
+    }
+    let (earlier, _) = text.split_once(advanced).expect("a heartbeat has the latest revision");
+    assert!(earlier.contains("event: change") && !earlier.contains("event: progress"), "{text}");
+}
+
+#[test]
 fn last_event_id_may_be_a_query_parameter() {
     let t = Fixture::new();
     for _ in 0..4 {

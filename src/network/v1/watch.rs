@@ -34,7 +34,7 @@ use crate::network::http::query::Query;
 use crate::network::http::request::HttpRequestContext;
 use crate::network::http::streaming_body;
 use crate::service::{Connectivity, Consistency, WatchCallError, Watches};
-use crate::watch::{CancelReason, EventPages, WatchMessage, WatchRequest};
+use crate::watch::{ALL_WATCHERS, CancelReason, EventPages, WatchMessage, WatchRequest};
 
 /// Idle time after which a heartbeat is sent, so that clients notice a frozen node and proxies keep the connection
 /// open. It is an event, because `EventSource` hides comments.
@@ -71,7 +71,7 @@ pub(in crate::network) struct ChangeMessage<'a> {
 ///
 /// Returns a stream of server-sent events. `created` gives the revision after which the watch starts.
 /// `change` holds all changes that one revision made to the watched keys. `progress` gives the revision up to
-/// which all changes have been sent. `heartbeat` repeats the last revision after 15 idle seconds. `error` is the
+/// which all changes have been sent. `heartbeat` does the same after 15 idle seconds. `error` is the
 /// last event of a stream that cannot continue. An event's ID is its revision, so a client that reconnects with
 /// `Last-Event-ID` resumes after it.
 #[utoipa::path(
@@ -350,10 +350,7 @@ impl WatchStream {
                     biased;
                     message = self.session.next() => message,
                     () = self.leader_lost.as_mut() => return Some(self.end(leaderless())),
-                    () = self.heartbeat.as_mut() => {
-                        self.reset_heartbeat();
-                        return Some(Ok(progress_event("heartbeat", self.changes.sent)));
-                    }
+                    () = self.heartbeat.as_mut() => self.request_heartbeat(),
                 }
             };
 
@@ -362,6 +359,17 @@ impl WatchStream {
                 return Some(text);
             }
         }
+    }
+
+    /// Asks the hub for the latest resume point, so that a quiet watch does not fall behind a compaction. Returns the
+    /// next message to send.
+    ///
+    /// The hub queues its response behind every change up to that revision (I9). If it cannot respond yet, this
+    /// heartbeat repeats the last revision, and the response becomes another one.
+    fn request_heartbeat(&mut self) -> WatchMessage {
+        self.session.request_progress();
+        let repeated = WatchMessage::Progress { id: ALL_WATCHERS, revision: self.changes.sent };
+        self.session.try_next().unwrap_or(repeated)
     }
 
     fn reset_heartbeat(&mut self) {
@@ -380,11 +388,12 @@ impl WatchStream {
                 self.pages = Some(events);
                 None
             }
-            WatchMessage::Progress { id: _, revision } => {
+            WatchMessage::Progress { id, revision } => {
                 // A watch that starts in the future must not report progress before its start.
                 let sent = self.changes.sent.max(revision);
                 self.changes.sent = sent;
-                Some(Ok(progress_event("progress", sent)))
+                let kind = if id == ALL_WATCHERS { "heartbeat" } else { "progress" };
+                Some(Ok(progress_event(kind, sent)))
             }
             WatchMessage::Canceled { id: _, revision: _, reason } => Some(self.end(match reason {
                 CancelReason::Compacted { compacted } => {

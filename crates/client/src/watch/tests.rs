@@ -128,6 +128,18 @@ async fn progress_advances_resume_revision() {
 }
 
 #[tokio::test]
+async fn heartbeat_advances_resume_revision() {
+    let steps = [
+        Step::events(&[created(4), ("heartbeat", 4, at(4)), ("heartbeat", 20, at(20))], false),
+        Step::events(&[created(20), change(21)], true),
+    ];
+    let node = MockServer::steps(steps).await;
+    let mut watch = client(&[&node], LONG).watch(WatchOptions::default());
+    assert_eq!(changes(&mut watch, 1).await, (vec![21], None));
+    assert_eq!(resumed_after(&node.requests()[1]), Some("20"));
+}
+
+#[tokio::test]
 async fn watch_fails_over_from_stopping_node() {
     let first = MockServer::steps([Step::events(&[created(4), change(5), error("unavailable")], true)]).await;
     let second = MockServer::steps([Step::events(&[created(5), change(6)], true)]).await;
