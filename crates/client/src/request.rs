@@ -852,7 +852,10 @@ fn classify_error_response<T>(
             format!("status {status} without a recognisable error body"),
         );
         let transient = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
-        return if transient { Attempt::Ambiguous { error, retry_after } } else { Attempt::Final(error) };
+        if !transient {
+            return Attempt::Final(error);
+        }
+        return Attempt::Ambiguous { error: Error::unavailable(error.to_string()), retry_after };
     };
 
     let completed = parts.details.get("completed").and_then(serde_json::Value::as_u64).unwrap_or_default();

@@ -157,6 +157,13 @@ async fn read_is_retried_after_any_failure() {
 }
 
 #[tokio::test]
+async fn proxy_without_backend_counts_as_unavailable() {
+    let node = MockServer::steps([Step::reply(502, "a proxy's page")]).await;
+    let outcome = client(&[node.addr()], Duration::from_secs(2)).get("k").await;
+    assert!(matches!(outcome, Err(Error::Unavailable { .. })), "{outcome:?}");
+}
+
+#[tokio::test]
 async fn read_times_out_on_hanging_nodes() {
     let node = MockServer::steps([Step::Hang]).await;
     let outcome = tokio::time::timeout(HANG, client(&[node.addr()], SHORT).get("k")).await.unwrap();
