@@ -159,6 +159,11 @@ impl ClientArgs {
         self.client_with_timeout(kvorum_client::DEFAULT_TIMEOUT)
     }
 
+    /// Returns whether `--timeout` was given.
+    pub(crate) fn has_timeout(&self) -> bool {
+        self.connection.timeout.is_some()
+    }
+
     /// Returns `--timeout`, or `default` if it was not given.
     pub(crate) fn timeout_or(&self, default: Duration) -> Duration {
         self.connection.timeout.unwrap_or(default)

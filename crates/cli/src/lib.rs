@@ -34,6 +34,7 @@ mod ls;
 mod man;
 mod migrate;
 mod one_per_revision;
+mod outage;
 mod output;
 mod prefix;
 mod prompt;

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::args::{ClientArgs, LONG_TIMEOUT, bytes, help};
 use crate::failure::Failure;
+use crate::outage::Outages;
 use crate::output::{Io, escape, item_json, key_json};
 use crate::prefix::{self, PrefixOption};
 
@@ -22,8 +23,10 @@ Text output has one line per event: revision, `put` or `delete`, key, value and,
 output has one line per revision: {\"revision\":7,\"events\":[…]}.
 
 The watch runs until Ctrl-C. If the connection breaks, it resumes on another endpoint
-without missing or repeating events. Compacted revisions cannot be watched: list the
-keys with `kvorum scan -o json`, and resume after the revision that it reports."
+without missing or repeating events. Once connected, it outlasts any outage, unless
+--timeout limits that. A saved login can expire during one, whereas --user cannot.
+Compacted revisions cannot be watched: list the keys with `kvorum scan -o json`, and
+resume after the revision that it reports."
 );
 
 /// Arguments of `watch`.
@@ -65,6 +68,7 @@ enum OnlyArg {
 
 pub(crate) async fn watch(args: WatchArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client_with_timeout(LONG_TIMEOUT)?;
+    let mut outages = Outages::new(!args.client.has_timeout());
     let is_prefix = args.prefix_option.is_given();
     let range = match (args.prefix_option.or_argument(args.key)?, args.start, args.end) {
         (Some(key), ..) => prefix::select(key, is_prefix, io),
@@ -95,7 +99,13 @@ pub(crate) async fn watch(args: WatchArgs, io: &mut Io<'_>) -> Result<(), Failur
                 io.out.flush()?;
             }
             Ok(_) => {}
-            Err(error) => return Err(watch_failure(&watch, error)),
+            // Until the watch has connected, the endpoints may be mistyped.
+            Err(error) if watch.revision().is_none() => return Err(watch_failure(&watch, error)),
+            Err(error) => {
+                let failure = watch_failure(&watch, error);
+                outages.back_off(failure, io).await?;
+                watch.resume();
+            }
         }
     }
 }

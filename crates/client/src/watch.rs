@@ -123,7 +123,7 @@ impl Client {
     /// Watches keys. Nothing is sent until the first message is requested.
     ///
     /// The client's timeout limits how long the watch tries to connect, both initially and after each broken
-    /// connection.
+    /// connection. [`Watch::resume`] goes on after that.
     pub fn watch(&self, options: WatchOptions) -> Watch {
         self.watch_with_limit(options, MAX_MESSAGE_BYTES)
     }
@@ -146,6 +146,11 @@ impl Client {
         let messages = stream::unfold(state, |mut state| async move {
             loop {
                 if let Some(message) = state.step().await.transpose() {
+                    if message.is_err() {
+                        // If the caller resumes, the watch starts afresh after the last delivered revision.
+                        state.connection = None;
+                        state.outage = None;
+                    }
                     return Some((message, state));
                 }
             }
@@ -241,6 +246,12 @@ impl Watch {
     pub async fn message(&mut self) -> Result<WatchMessage, Error> {
         let message = self.next().await;
         message.unwrap_or_else(|| Err(self.error.clone().expect("only an error ends a watch")))
+    }
+
+    /// Continues a watch that an error has ended, without gaps or duplicates. The client's timeout starts again, so
+    /// a caller can outlast an outage of any length. An error whose cause remains is returned again.
+    pub fn resume(&mut self) {
+        self.error = None;
     }
 
     /// Returns the revision up to which all changes have been delivered; `None` before the first message.

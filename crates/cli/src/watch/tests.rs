@@ -75,3 +75,25 @@ async fn unavailable_watch_reports_resume_revision() {
     assert_eq!(exit, Exit::Unavailable);
     assert!(captured.err().contains("resume with --from-revision 6"), "{}", captured.err());
 }
+
+/// A response after which the client fails at once, as it otherwise does at its timeout.
+fn outage() -> Step {
+    let error = json!({ "code": "unavailable", "message": "down", "details": { "uninitialized": true } });
+    Step::reply(503, json!({ "error": error }).to_string())
+}
+
+fn created(revision: i64, keep_open: bool) -> Step {
+    Step::events(&[("created", revision, json!({ "revision": revision }))], keep_open)
+}
+
+#[tokio::test]
+async fn watch_outlasts_an_outage_only_once_connected() {
+    let node = MockServer::steps([created(5, false), outage(), outage(), stream()]).await;
+    let mut captured = Captured::default();
+    assert_eq!(captured.run(&node, &["watch"]).await, Exit::Failed);
+    assert!(captured.out().starts_with("7\tput\ta"), "{}", captured.err());
+    assert_eq!(captured.err().matches("warning: down; retrying\n").count(), 1);
+    assert_eq!(node.requests()[3].header("last-event-id"), Some("5"));
+
+    assert_eq!(run(outage(), &["watch"]).await.0, Exit::Unavailable);
+}

@@ -198,6 +198,21 @@ async fn watch_times_out_if_no_node_serves_it() {
 }
 
 #[tokio::test]
+async fn resumed_watch_skips_nothing() {
+    let invalid = ("change", 6, json!({ "revision": 6 }));
+    let steps = [
+        Step::events(&[created(4), change(5), invalid, change(7)], true),
+        Step::events(&[created(5), change(6), change(7)], true),
+    ];
+    let node = MockServer::steps(steps).await;
+    let mut watch = client(&[&node], LONG).watch(WatchOptions::default());
+    assert!(changes(&mut watch, 2).await.1.is_some());
+    watch.resume();
+    assert_eq!(changes(&mut watch, 2).await, (vec![6, 7], None));
+    assert_eq!(resumed_after(&node.requests()[1]), Some("5"));
+}
+
+#[tokio::test]
 async fn watch_message_is_cancel_safe() {
     let node = MockServer::steps([Step::events(&[created(4), change(5), change(6)], true)]).await;
     let mut watch = client(&[&node], LONG).watch(WatchOptions::default());
