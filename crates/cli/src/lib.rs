@@ -37,6 +37,7 @@ mod one_per_revision;
 mod outage;
 mod output;
 mod prefix;
+mod process;
 mod prompt;
 mod quota;
 mod role;

@@ -7,10 +7,8 @@
 mod child;
 mod elect;
 mod grace;
-mod guardian;
 mod hold;
 mod loss;
-mod process;
 
 use std::ffi::OsString;
 use std::num::NonZeroU32;

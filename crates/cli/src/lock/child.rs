@@ -2,7 +2,6 @@
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::process::ExitStatusExt as _;
 use std::pin::pin;
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
@@ -12,18 +11,10 @@ use rustix::process::Signal;
 use tokio::process::Command;
 
 use super::grace::Grace;
-use super::guardian::Guardian;
 use super::loss;
-use super::process::Process;
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
+use crate::process::{self, CHILDREN_TIMEOUT, Process, exit_result};
 use crate::signals::StopSignals;
-
-/// Shells report death by a signal as this plus the signal number.
-const KILLED_BY_SIGNAL: i32 = 128;
-/// Without `--grace`, how long the children of a command that was stopped by a signal may take to exit.
-const CHILDREN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Error code for a command that could not be run.
-pub(super) const ERROR_CODE: &str = "command";
 
 /// A command to run under a lock.
 pub(super) struct Job<'a> {
@@ -56,23 +47,15 @@ pub(super) async fn run(
         .env("KVORUM_LOCK_KEY", OsStr::from_bytes(&held.key))
         .env("KVORUM_LOCK_REVISION", held.revision.to_string());
 
-    let guardian = Guardian::start(&mut command, job.own_group)
-        .map_err(|error| failed(format!("cannot start the shell that guards the command: {error}")))?;
-    let outcome = match Process::spawn(command, job.own_group) {
-        Ok(process) => supervise(process, job.grace.map(Grace::new), session, held, stop).await,
-        Err(error) => Err(failed(format!("cannot run {}: {error}", job.program.to_string_lossy()))),
-    };
-    guardian.dismiss().await;
-
-    match outcome? {
+    let grace = job.grace.map(Grace::new);
+    let ending = process::run(command, job.own_group, async move |process| {
+        supervise(process, grace, session, held, stop).await
+    });
+    match ending.await? {
         Ending::Exited(status) => exit_result(status),
         Ending::Warned => Err(loss::late_renewal(session)),
         Ending::Lost(lost) => Err(loss::failure(lost, session).await),
     }
-}
-
-fn failed(message: String) -> Failure {
-    Failure::failed(ERROR_CODE, message)
 }
 
 /// Waits for the command to exit. It must not outlive the lock, so losing the lock stops it.
@@ -95,7 +78,7 @@ async fn supervise(
                 process.forward(signal);
             }
             status = process.wait() => {
-                let status = status.map_err(|error| failed(format!("cannot wait for the command: {error}")))?;
+                let status = status?;
                 match grace.as_ref().and_then(Grace::warned_of) {
                     Some(deadline) => break (Ending::Warned, deadline),
                     // The signal may have ended only a wrapper script, whose children still need the lock.
@@ -128,14 +111,5 @@ async fn warning(grace: Option<&mut Grace>, session: &Session) {
     match grace {
         Some(grace) => grace.warning(session).await,
         None => std::future::pending().await,
-    }
-}
-
-fn exit_result(status: ExitStatus) -> Result<(), Failure> {
-    let code = status.code().or_else(|| Some(KILLED_BY_SIGNAL + status.signal()?));
-    match code.map(u8::try_from) {
-        Some(Ok(0)) => Ok(()),
-        Some(Ok(code)) => Err(Failure::Quiet(Exit::Command(code))),
-        _ => Err(failed(format!("the command exited with an unexpected status ({status})"))),
     }
 }

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use kvorum_client::{Ownership, Session};
 
-use super::{child, interrupted, loss};
+use super::{interrupted, loss};
 use crate::failure::Failure;
+use crate::process;
 use crate::signals::StopSignals;
 
 /// Far longer than any schedule needs, and within the limit on a lease's TTL.
@@ -59,7 +60,7 @@ impl<'a> Hold<'a> {
     pub(super) async fn finish(self, outcome: &Result<(), Failure>) {
         let Some(ends_at) = self.ends_at else { return };
         // Its lease may last longer than was asked for, and other hosts must not skip a job that has not run.
-        let has_not_run = outcome.as_ref().is_err_and(|failure| failure.has_code(child::ERROR_CODE));
+        let has_not_run = outcome.as_ref().is_err_and(|failure| failure.has_code(process::ERROR_CODE));
         if has_not_run || Instant::now() >= ends_at {
             self.end().await;
         }

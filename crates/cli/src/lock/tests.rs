@@ -6,6 +6,7 @@ use kvorum_mock_server::{MockServer, Request, Step};
 use serde_json::{Value, json};
 
 use super::*;
+use crate::process;
 use crate::signals::StopSignal;
 use crate::testing::Captured;
 

@@ -1,7 +1,7 @@
 //! Kills the command if this process dies, even by SIGKILL.
 //!
 //! The guardian is a shell that reads a pipe whose other end only this process holds. The kernel closes that end
-//! however this process dies, and the guardian then kills what a lost lock would. Linux's parent-death signal is the
+//! however this process dies, and the guardian then kills the command or its group. Linux's parent-death signal is the
 //! fallback for a system without a shell. It is not enough by itself, because it spares the command's children.
 
 use std::io::{self, PipeWriter, Write as _};
