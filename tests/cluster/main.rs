@@ -146,4 +146,6 @@ mod update_address;
 #[cfg(test)]
 mod upgrade;
 #[cfg(test)]
+mod watch_command;
+#[cfg(test)]
 mod wrong_port;

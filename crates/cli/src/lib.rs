@@ -117,7 +117,7 @@ pub enum Command {
     /// Run a transaction: compare keys, then read and write several atomically
     #[command(after_help = txn::HELP)]
     Txn(Box<TxnArgs>),
-    /// Print changes to keys as they happen
+    /// Print changes to keys as they happen, or run a command after each
     #[command(after_help = watch::HELP)]
     Watch(Box<WatchArgs>),
     /// Make a prefix equal to a directory, an export or another prefix, atomically

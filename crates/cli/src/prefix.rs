@@ -36,6 +36,11 @@ impl PrefixOption {
         self.attached.is_some()
     }
 
+    /// Returns whether it is given as `--prefix=PREFIX`.
+    pub(crate) fn has_value(&self) -> bool {
+        self.attached.as_ref().is_some_and(|values| !values.is_empty())
+    }
+
     /// Returns the positional `argument` or the option's value.
     ///
     /// # Errors

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{
     Pid, Signal, WaitOptions, kill_process, kill_process_group, test_kill_process_group, waitpgid,
 };
-use tokio::process::{Child, Command};
+use tokio::process::{Child, ChildStdin, Command};
 
 use self::guardian::Guardian;
 use crate::failure::{Exit, Failure};
@@ -75,6 +75,11 @@ impl Process {
         let child = command.kill_on_drop(true).spawn()?;
         let pid = child.id().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
         Ok(Self { child, pid: pid.expect("a process has a PID until it is reaped"), own_group })
+    }
+
+    /// Takes the command's standard input, if it is a pipe.
+    pub(crate) fn take_input(&mut self) -> Option<ChildStdin> {
+        self.child.stdin.take()
     }
 
     /// Waits for the command itself to exit. Cancel safe.

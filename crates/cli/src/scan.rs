@@ -4,6 +4,7 @@
 //! rows to compute its column widths.
 
 use std::ffi::OsString;
+use std::io::Write;
 
 use clap::Args;
 use futures_util::TryStreamExt as _;
@@ -80,7 +81,7 @@ pub(crate) async fn scan(args: ScanArgs, io: &mut Io<'_>) -> Result<(), Failure>
 pub(crate) async fn list(client: &Client, options: ListOptions, io: &mut Io<'_>) -> Result<(), Failure> {
     match io.format {
         Format::Text => text(client, options, io).await,
-        Format::Json => json(client, options, io).await,
+        Format::Json => write_json(client, options, &mut *io.out).await.map(drop),
         Format::Table => table(client, options, io).await,
     }
 }
@@ -107,23 +108,29 @@ async fn text(client: &Client, options: ListOptions, io: &mut Io<'_>) -> Result<
     Ok(())
 }
 
-async fn json(client: &Client, options: ListOptions, io: &mut Io<'_>) -> Result<(), Failure> {
+/// Writes the keys as one JSON document, and returns their revision.
+pub(crate) async fn write_json(
+    client: &Client,
+    options: ListOptions,
+    out: &mut (dyn Write + Send),
+) -> Result<i64, Failure> {
     let mut scan = client.scan(options);
     // Fetch the first page before any output, so that nothing is printed if it fails.
     let mut page = scan.next_page().await?;
     let revision = scan.revision().unwrap_or_default();
-    write!(io.out, "{{\"revision\":{revision},\"items\":[")?;
+    write!(out, "{{\"revision\":{revision},\"items\":[")?;
     let mut separator = "\n";
     while let Some(items) = page {
         for item in items {
-            write!(io.out, "{separator}{}", json!(item_json(&item)))?;
+            write!(out, "{separator}{}", json!(item_json(&item)))?;
             separator = ",\n";
         }
-        io.out.flush()?;
+        out.flush()?;
         page = scan.next_page().await?;
     }
     let end = if separator == "\n" { "" } else { "\n" };
-    io.raw_line(&format!("{end}],\"more\":{}}}", scan.more()))
+    writeln!(out, "{end}],\"more\":{}}}", scan.more())?;
+    Ok(revision)
 }
 
 async fn table(client: &Client, options: ListOptions, io: &mut Io<'_>) -> Result<(), Failure> {

@@ -1,11 +1,14 @@
 //! `watch`: streams changes to keys.
 
+mod command;
+
 use std::ffi::OsString;
 
 use clap::{Args, ValueEnum};
 use kvorum_client::{Error, ErrorCode, Event, EventKind, Range, Watch, WatchMessage, WatchOptions};
 use serde_json::{Value, json};
 
+use self::command::Runner;
 use crate::args::{ClientArgs, LONG_TIMEOUT, bytes, help};
 use crate::failure::Failure;
 use crate::outage::Outages;
@@ -17,6 +20,7 @@ pub(crate) const HELP: &str = help!(
   kvorum watch user/ --prefix --previous
   kvorum watch --from-revision 41
   kvorum watch --prefix jobs/ --only put -o json | while read -r change; do …; done
+  kvorum watch --prefix web/ -- ./render-and-reload
 
 Text output has one line per event: revision, `put` or `delete`, key, value and, with
 --previous, the previous value, separated by tabs and escaped as in `scan`. JSON
@@ -26,7 +30,18 @@ The watch runs until Ctrl-C. If the connection breaks, it resumes on another end
 without missing or repeating events. Once connected, it outlasts any outage, unless
 --timeout limits that. A saved login can expire during one, whereas --user cannot.
 Compacted revisions cannot be watched: list the keys with `kvorum scan -o json`, and
-resume after the revision that it reports."
+resume after the revision that it reports.
+
+With a command, runs it at the start and after each change. Its standard input has all
+watched keys at one revision, as `kvorum scan -o json` prints them. One command runs at a
+time, and changes meanwhile cause one more run. After a compaction or a restore, the keys
+are listed again. A failed command is reported, and runs again after the next change. One
+that cannot be started the first time ends the watch.
+
+SIGINT, SIGTERM, SIGHUP and SIGQUIT end the watch. A running command gets them as under
+`kvorum lock`, and is waited for. It inherits the environment, and is killed if this
+process dies.",
+    "  *  if a signal arrives while the command runs, the command's exit code\n"
 );
 
 /// Arguments of `watch`.
@@ -36,6 +51,9 @@ pub struct WatchArgs {
     /// The key to watch; all keys if no key or range is given
     #[arg(conflicts_with_all = ["start", "end"])]
     key: Option<OsString>,
+    /// The command to run at the start and after each change, and its arguments
+    #[arg(last = true, value_name = "COMMAND", conflicts_with_all = ["from_revision", "previous", "only"])]
+    command: Vec<OsString>,
     #[command(flatten)]
     prefix_option: PrefixOption,
     /// Start of the range (inclusive)
@@ -66,7 +84,27 @@ enum OnlyArg {
     Delete,
 }
 
-pub(crate) async fn watch(args: WatchArgs, io: &mut Io<'_>) -> Result<(), Failure> {
+impl WatchArgs {
+    /// Resolves `watch -- WORD`, since `--` also protects a key that starts with a dash.
+    fn resolve_lone_word(&mut self) -> Result<(), Failure> {
+        let [word] = self.command.as_slice() else { return Ok(()) };
+        if self.key.is_some() || self.prefix_option.has_value() || self.start.is_some() || self.end.is_some()
+        {
+            return Ok(());
+        }
+
+        // A script that means a key must not execute it.
+        if !word.as_encoded_bytes().starts_with(b"-") {
+            return Err(Failure::usage("the word after -- could be a key or a command")
+                .hint("write the key before --, or --prefix '' to run a command for all keys"));
+        }
+        self.key = self.command.pop();
+        Ok(())
+    }
+}
+
+pub(crate) async fn watch(mut args: WatchArgs, io: &mut Io<'_>) -> Result<(), Failure> {
+    args.resolve_lone_word()?;
     let client = args.client.client_with_timeout(LONG_TIMEOUT)?;
     let mut outages = Outages::new(!args.client.has_timeout());
     let is_prefix = args.prefix_option.is_given();
@@ -75,6 +113,10 @@ pub(crate) async fn watch(args: WatchArgs, io: &mut Io<'_>) -> Result<(), Failur
         (None, None, None) => Range::All,
         (None, start, end) => Range::Between { start: start.map(bytes), end: end.map(bytes) },
     };
+    if let Some((program, arguments)) = args.command.split_first() {
+        return Box::pin(Runner { client, range, program, arguments, outages }.run(io)).await;
+    }
+
     let only = args.only.map(|only| match only {
         OnlyArg::Put => EventKind::Put,
         OnlyArg::Delete => EventKind::Delete,

@@ -94,7 +94,8 @@ impl Client {
 
     /// Returns a copy of this client that keeps retrying even if no endpoint accepts connections. For use
     /// once the endpoints are known to be valid.
-    pub(crate) fn without_unreachable_timeout(&self) -> Self {
+    #[must_use]
+    pub fn without_unreachable_timeout(&self) -> Self {
         Self { unreachable_timeout: Duration::MAX, ..self.clone() }
     }
 

@@ -97,3 +97,77 @@ async fn watch_outlasts_an_outage_only_once_connected() {
 
     assert_eq!(run(outage(), &["watch"]).await.0, Exit::Unavailable);
 }
+
+/// Runs `watch` with `--` in `line`, against a node that responds with `steps`. Also returns the requests' targets.
+async fn run_command(steps: Vec<Step>, line: &[&str]) -> (Exit, Captured, Vec<String>) {
+    let node = MockServer::steps(steps).await;
+    let words = [&["watch", "--endpoints", node.addr()][..], line].concat();
+    let command = crate::testing::parse(&words).unwrap();
+    let mut captured = Captured::default();
+    let exit = crate::run_with(command, clap::Command::default, &mut captured.io()).await;
+    (exit, captured, node.requests().into_iter().map(|request| request.target).collect())
+}
+
+fn page(revision: i64, cursor: Option<&str>) -> Step {
+    let item = json!({ "key": "p/a", "value": "v", "create_revision": 2, "mod_revision": 2, "version": 1 });
+    let body = json!({ "revision": revision, "items": [item], "more": cursor.is_some(), "cursor": cursor });
+    Step::reply(200, body.to_string())
+}
+
+#[tokio::test]
+async fn command_gets_only_whole_listings_through_outages_compactions_and_restores() {
+    let steps = vec![
+        created(5, true),
+        page(5, Some("next")),
+        outage(),
+        page(6, Some("next")),
+        Step::error(410, "compacted"),
+        page(7, None),
+        outage(),
+        Step::error(410, "compacted"),
+        page(9, None),
+        Step::error(400, "future_revision"),
+        page(3, None),
+        Step::error(401, "invalid_token"),
+    ];
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("inputs");
+    let line = ["--prefix", "p/", "--", "sh", "-c", r#"cat >>"$0"; exit 7"#, path.to_str().unwrap()];
+    let (exit, captured, targets) = run_command(steps, &line).await;
+
+    let inputs = std::fs::read(&path).unwrap();
+    let listings = serde_json::Deserializer::from_slice(&inputs).into_iter::<Value>();
+    let revisions: Vec<_> = listings.map(|listing| listing.unwrap()["revision"].as_i64().unwrap()).collect();
+    assert_eq!((exit, revisions), (Exit::Failed, vec![7, 9, 3]), "{}", captured.err());
+    assert!(
+        captured.err().contains("error: sh failed for revision 9 (exit status: 7)"),
+        "{}",
+        captured.err()
+    );
+    assert_eq!(targets.last().unwrap(), "/v1/watch?prefix=p%2F&from_revision=4");
+}
+
+#[tokio::test]
+async fn command_ends_in_an_outage_if_a_timeout_is_given() {
+    let steps = vec![created(5, true), page(5, None), outage()];
+    let (exit, ..) = run_command(steps, &["k", "--timeout", "1m", "--", "true"]).await;
+    assert_eq!(exit, Exit::Unavailable);
+}
+
+#[tokio::test]
+async fn mistyped_command_ends_the_watch() {
+    let steps = vec![created(5, true), page(5, None), created(5, true)];
+    let (exit, captured, _) = run_command(steps, &["--prefix=p/", "--", "/nonexistent"]).await;
+    assert_eq!(exit, Exit::Failed);
+    assert!(captured.err().starts_with("error: cannot run /nonexistent"), "{}", captured.err());
+}
+
+#[tokio::test]
+async fn lone_word_after_separator_is_never_executed() {
+    let (_, _, targets) = run_command(vec![stream()], &["--", "-k"]).await;
+    assert_eq!(targets, ["/v1/watch?key=-k"]);
+    for line in [&["--", "true"][..], &["--prefix", "--", "true"], &["--prefix", "--", "echo", "a"]] {
+        let (exit, _, targets) = run_command(vec![stream()], line).await;
+        assert_eq!((exit, targets.len()), (Exit::Usage, 0), "{line:?}");
+    }
+}
