@@ -58,6 +58,8 @@ mod format_fixtures;
 #[cfg(test)]
 mod full_disk;
 #[cfg(test)]
+mod get_wait;
+#[cfg(test)]
 mod http_api;
 #[cfg(test)]
 mod idempotency;

@@ -1,6 +1,7 @@
 //! `put`, `get` and `del`.
 
 mod chunked_deletion;
+mod wait;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -19,6 +20,7 @@ use crate::args::{ClientArgs, ConsistencyArg, Format, bytes, help, parse_lease_i
 use crate::atomic_file::{PRIVATE, replace};
 use crate::failure::{Exit, Failure};
 use crate::history::ReusableOptions;
+use crate::lock::parse_wait;
 use crate::one_per_revision::{self, OnePerRevision, SplitKeys};
 use crate::output::{Io, Object, cell, escape, is_text, item_json};
 use crate::prefix::hint_if_slash;
@@ -41,8 +43,12 @@ pub(crate) const GET_HELP: &str = help!(
   kvorum get greeting --revision 41
   kvorum get photo --write-to photo.jpg
   kvorum get --prefix config/
+  kvorum get db/ready --wait 2m
 
-The value is printed verbatim. On a terminal, a newline is added and binary data is escaped."
+The value is printed verbatim. On a terminal, a newline is added and binary data is escaped.
+
+--wait also waits for a cluster that is down. When the time is up, the key is read once more,
+for at most 3s: exit code 3 means that it does not exist, and 5 that the cluster is unavailable."
 );
 pub(crate) const DEL_HELP: &str = help!(
     "  kvorum del greeting
@@ -113,6 +119,9 @@ pub struct GetArgs {
     /// Write the value to a file instead of printing it
     #[arg(long, value_name = "FILE")]
     write_to: Option<PathBuf>,
+    /// Wait this long for the key to exist: 30s, 2m
+    #[arg(long, value_name = "TIME", value_parser = parse_wait, conflicts_with_all = ["revision", "prefix"])]
+    wait: Option<Duration>,
     /// List all keys with the prefix KEY, like `kvorum scan KEY`
     #[arg(long, conflicts_with = "write_to")]
     prefix: bool,
@@ -236,7 +245,11 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     }
 
     let options = GetOptions { revision, consistency };
-    let Some(found) = client.get_with(&key, options).await? else {
+    let found = match args.wait {
+        Some(time) if !time.is_zero() => Box::pin(wait::get(&args.client, &key, options, time, io)).await?,
+        Some(_) | None => client.get_with(&key, options).await?,
+    };
+    let Some(found) = found else {
         let at = args.revision.map_or_default(|revision| format!(" at revision {revision}"));
         let message = format!("key \"{}\" does not exist{at}", escape(&key));
         let failure = Failure::new(Exit::NotFound, ErrorCode::NotFound, message);

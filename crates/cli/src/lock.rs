@@ -119,7 +119,7 @@ pub struct LockArgs {
     pub(crate) client: ClientArgs,
 }
 
-fn parse_wait(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_wait(text: &str) -> Result<Duration, String> {
     kvorum_units::duration_with_unit(text).filter(Duration::is_zero).map_or_else(|| parse_duration(text), Ok)
 }
 

@@ -158,6 +158,8 @@ fn invalid_arguments_exit_with_usage_code() {
         "get",
         "get k --consistency eventual",
         "get k --timeout soon",
+        "get k --wait 1s --revision 4",
+        "get k --wait 1s --prefix",
         "scan p --start a",
         "scan --count --limit 3",
         "scan --limit 0",

@@ -318,3 +318,22 @@ async fn missing_key_that_ends_in_a_slash_or_an_asterisk_suggests_the_prefix_opt
         assert_eq!(captured.err().contains("wildcard"), line[1].ends_with('*'), "{}", captured.err());
     }
 }
+
+#[tokio::test]
+async fn get_wait_reads_after_the_watch_is_established_and_at_the_revision_of_the_write() {
+    let absent = || Step::error(404, "not_found");
+    let events =
+        [("created", 2, json!({ "revision": 2 })), ("change", 3, json!({ "revision": 3, "events": [] }))];
+    let node = MockServer::steps([absent(), Step::events(&events, true), absent(), found(b"v")]).await;
+    let mut captured = Captured::default();
+    let exit = captured.run(&node, &["get", "k", "--wait", "1m"]).await;
+    assert_eq!((exit, captured.out()), (Exit::Done, "v"));
+    let targets: Vec<_> = node.requests().into_iter().map(|request| request.target).collect();
+    assert_eq!(targets, ["/v1/kv/k", "/v1/watch?key=k&only=put", "/v1/kv/k", "/v1/kv/k?revision=3"]);
+}
+
+#[tokio::test]
+async fn get_wait_fails_at_once_without_permission() {
+    let (exit, _, node) = run(Step::error(403, "permission_denied"), &["get", "k", "--wait", "1m"]).await;
+    assert_eq!((exit, node.requests().len()), (Exit::Failed, 1));
+}
