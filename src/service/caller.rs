@@ -10,6 +10,7 @@ pub mod large_reads;
 pub mod lease_details;
 pub mod leases;
 pub mod reads;
+pub mod ttl_put;
 pub mod txn;
 pub mod usage;
 pub mod users;

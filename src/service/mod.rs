@@ -54,6 +54,7 @@ pub use caller::history::{KeyHistory, RevisionTime};
 pub use caller::large_reads::TailPages;
 pub use caller::lease_details::{LeaseDetail, LeasePage};
 pub use caller::leases::{LeaseGranted, LeaseList, LeaseStatus, MAX_LEASE_TTL};
+pub use caller::ttl_put::TtlPut;
 pub use caller::users::{VisibleAuthStore, listed_name_bytes, listed_permission_bytes};
 pub use caller::watches::{WatchCallError, Watches};
 pub use caller::{BackupPermit, Caller};

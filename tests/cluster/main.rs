@@ -140,6 +140,8 @@ mod tls;
 #[cfg(test)]
 mod tokens_and_limits;
 #[cfg(test)]
+mod ttl_put;
+#[cfg(test)]
 mod typos;
 #[cfg(test)]
 mod undo;

@@ -26,6 +26,9 @@ pub struct PutResponse {
     pub created: bool,
     /// Number of writes to the key since its creation.
     pub version: i64,
+    /// The key's new lease, if the put had a `ttl`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<i64>,
 }
 
 /// Result of a delete.

@@ -212,7 +212,7 @@ pub(crate) async fn put(args: PutArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         Failure::from_write_error(error)
     })?;
 
-    let Written { revision, created, version } = done;
+    let Written { revision, created, version, .. } = done;
     let what = if created { "created".to_owned() } else { format!("version {version}") };
     let text = format!("revision {revision} ({what})");
     let json = Object::new(json!(done)).bytes("key", &key);

@@ -22,7 +22,7 @@ use crate::network::http::etag::{self, Precondition, ReadConditions};
 use crate::network::http::query::{CONSISTENCY, Query};
 use crate::network::http::request::{BodyLimit, HttpRequestContext, RequestPermit};
 use crate::network::http::streaming_body::{self, MeteredJson};
-use crate::service::Consistency;
+use crate::service::{Consistency, TtlPut};
 
 const CREATE_REVISION: HeaderName = HeaderName::from_static("x-kvorum-create-revision");
 const VERSION: HeaderName = HeaderName::from_static("x-kvorum-version");
@@ -59,6 +59,7 @@ const LIST_PARAMETERS: &[&str] = &[
     params(
         ("key" = String, Path, description = "percent-encoded key; slashes need no escaping"),
         ("lease" = Option<i64>, Query, description = "ID of the lease to attach the key to"),
+        ("ttl" = Option<i64>, Query, minimum = 1, description = "delete the key after this many seconds, by attaching it to a new lease; cannot be combined with lease"),
         ("If-Match" = Option<String>, Header, description = "\"REV\": only if this is the modification revision; *: only if the key exists"),
         ("If-None-Match" = Option<String>, Header, description = "*: only if the key does not exist"),
         RetryHeaders,
@@ -72,7 +73,12 @@ const LIST_PARAMETERS: &[&str] = &[
 )]
 pub(in crate::network) async fn put(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     let key = ctx.path_key(KEY_PREFIX)?;
-    let lease = ctx.query(&["lease"])?.number("lease", 0)?.unwrap_or(0);
+    let query = ctx.query(&["lease", "ttl"])?;
+    let lease = query.number("lease", 0)?.unwrap_or(0);
+    let ttl = query.number("ttl", 1)?;
+    if ttl.is_some() && query.has("lease") {
+        return Err(HttpError::invalid("ttl gives the key a new lease; it cannot be combined with lease"));
+    }
     let condition = etag::write_condition(ctx.request.headers())?;
 
     // RFC 9110 §14.5: partial content must not be stored as the whole value.
@@ -87,7 +93,13 @@ pub(in crate::network) async fn put(mut ctx: HttpRequestContext) -> Result<HttpR
     let limit = BodyLimit { what: "value", bytes: max, option: "max_value_bytes" };
     let value = ctx.body(&mut permit, limit).await?;
 
-    let outcome = submit(&ctx, Write::Put { key, value, lease }, condition).await?;
+    let (outcome, new_lease) = if let Some(ttl) = ttl {
+        let request = TtlPut { key, value, ttl, condition, idempotency: ctx.idempotency()? };
+        let (outcome, granted) = Box::pin(ctx.caller().put_with_ttl(request)).await?;
+        (outcome, Some(granted))
+    } else {
+        (submit(&ctx, Write::Put { key, value, lease }, condition).await?, None)
+    };
     let OutcomeResult::Put { created, version } = outcome.result else {
         return Err(unexpected_outcome(&ctx, &outcome));
     };
@@ -95,7 +107,7 @@ pub(in crate::network) async fn put(mut ctx: HttpRequestContext) -> Result<HttpR
     let revision = outcome.revision;
     let mut response = if created { HttpResponse::Created() } else { HttpResponse::Ok() };
     response.insert_header((header::ETAG, etag::format(revision)));
-    Ok(response.json(PutResponse { revision, created, version }))
+    Ok(response.json(PutResponse { revision, created, version, lease: new_lease }))
 }
 
 /// Delete a key.

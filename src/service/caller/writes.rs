@@ -215,7 +215,7 @@ impl Caller {
     }
 
     /// Validates a write to a single key. Other kinds of write are validated by the methods that build them.
-    fn check_key_and_value(&self, write: &Write) -> Result<(), Error> {
+    pub(super) fn check_key_and_value(&self, write: &Write) -> Result<(), Error> {
         let Subject::Key { key, value_bytes, .. } = write.traits().subject else { return Ok(()) };
         if let Some(value_bytes) = value_bytes {
             check_key(key, self.limits())?;

@@ -289,10 +289,10 @@ pub(super) fn read_expiry_key(key: Bytes) -> Result<(u64, Bytes), DecodeError> {
 
 /// The stored record of an idempotency key.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct IdempotencyRecord {
-    pub(super) fingerprint: u64,
+pub(crate) struct IdempotencyRecord {
+    pub(crate) fingerprint: u64,
     pub(super) expires_at: u64,
-    pub(super) outcome: Outcome,
+    pub(crate) outcome: Outcome,
 }
 
 impl IdempotencyRecord {
@@ -323,8 +323,20 @@ pub(super) struct IdempotencyTable {
 
 /// Returns whether an outcome is cached for the idempotency key of `command`.
 pub(in crate::store) fn has_cached_outcome(store: &Store, command: &Command) -> Result<bool, StorageError> {
-    let Some(Idempotency { key, .. }) = &command.idempotency else { return Ok(false) };
-    Ok(store.idempotency(&[&[RECORD], scoped_key(&command.principal, key).as_ref()].concat())?.is_some())
+    Ok(idempotency_record(store, command)?.is_some())
+}
+
+/// Returns the record for the idempotency key of `command`, which may be that of another command, or have expired.
+pub(crate) fn idempotency_record(
+    store: &Store,
+    command: &Command,
+) -> Result<Option<IdempotencyRecord>, StorageError> {
+    let Some(Idempotency { key, .. }) = &command.idempotency else { return Ok(None) };
+    let stored = store.idempotency(&[&[RECORD], scoped_key(&command.principal, key).as_ref()].concat())?;
+    stored
+        .map(IdempotencyRecord::decode)
+        .transpose()
+        .map_err(|source| corrupt("an idempotency record", source))
 }
 
 /// Returns the idempotency clock, in milliseconds.

@@ -27,6 +27,7 @@ use kvorum_mvcc::{Author, DeleteLimit, Extent, ReadError, ResponseBudget, TxnLim
 use self::auth::apply_auth_change;
 pub use self::auth::{AuthBatch, auth_store_in_dump, load_auth_store, save_auth_store, with_auth_hash};
 use self::idempotency::execute_idempotent;
+pub(crate) use self::idempotency::idempotency_record;
 pub use self::idempotency::{EXPIRED_PER_COMMAND, MAX_CACHED_BYTES, idempotency_records};
 pub(super) use self::idempotency::{has_cached_outcome, idempotency_clock};
 pub use self::leases::{KEYS_PER_REVOKE_STEP, MAX_LEASES_EXPIRED, granted};
@@ -343,12 +344,7 @@ fn check_preconditions(
 ) -> Result<Option<Rejection>, StorageError> {
     if let Some(condition) = condition {
         let mod_revision = session.mod_revision(key)?;
-        let holds = match condition {
-            Condition::ModRevision(wanted) => mod_revision == wanted,
-            Condition::Exists => mod_revision != 0,
-            Condition::Absent => mod_revision == 0,
-        };
-        if !holds {
+        if !condition.holds(mod_revision) {
             return Ok(Some(Rejection::ConditionFailed { mod_revision }));
         }
     }

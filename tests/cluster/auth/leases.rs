@@ -176,3 +176,18 @@ async fn follower_that_is_behind_renews_leases_by_the_permissions_of_the_leader(
     renew().await.error(403, "permission_denied");
     assert_eq!(cluster.status(follower).await.revision, revision);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ttl_put_needs_only_the_permissions_of_its_key() {
+    let cluster = fast_auth_cluster().bootstrap(1).await;
+    let callers = enable_auth(&cluster).await.with_long_timeout();
+    let bearer = format!("Bearer {}", callers.bob);
+    let headers = [("authorization", bearer.as_str()), ("idempotency-key", "once")];
+    let put = async |path: &str| callers.http.call("PUT", cluster.addr(1), path, &headers, "v").await;
+
+    put("/v1/kv/a?ttl=3600").await.error(403, "permission_denied");
+    let written = put("/v1/kv/b/1?ttl=3600").await.ok().json();
+    assert_eq!(put("/v1/kv/b/1?ttl=3600").await.ok().json(), written);
+    let listed = cluster.http.get(cluster.addr(1), "/v1/leases").await.ok().json();
+    assert_eq!(listed["leases"], json!([written["lease"]]));
+}

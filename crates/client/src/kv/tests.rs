@@ -14,7 +14,7 @@ async fn put_sends_raw_value_and_condition_headers() {
     let put = |condition| PutOptions { condition, idempotency_key: None, lease: Some(5) };
     for condition in [None, Some(Condition::Exists), Some(Condition::Absent), Some(Condition::Revision(4))] {
         let done = client.put_with(b"a/b \xff", vec![0, 1, 2], put(condition)).await.unwrap();
-        assert_eq!(done, Written { revision: 8, created: false, version: 3 });
+        assert_eq!(done, Written { revision: 8, created: false, version: 3, lease: None });
     }
     let requests = node.requests();
     assert!(requests.iter().all(|r| r.method == "PUT" && r.target == "/v1/kv/a%2Fb%20%FF?lease=5"));

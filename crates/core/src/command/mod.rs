@@ -66,6 +66,17 @@ pub enum Condition {
     Absent,
 }
 
+impl Condition {
+    /// Returns whether the condition holds for a key with this `mod_revision`, which is zero if the key is absent.
+    pub fn holds(self, mod_revision: i64) -> bool {
+        match self {
+            Self::ModRevision(wanted) => mod_revision == wanted,
+            Self::Exists => mod_revision != 0,
+            Self::Absent => mod_revision == 0,
+        }
+    }
+}
+
 /// One change to the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
