@@ -1,4 +1,4 @@
-"""What the examples share: requests that fail over, watches, and leases that renew themselves."""
+"""What the examples share: reads and writes that fail over, watches, and leases that renew themselves."""
 
 import base64
 import contextlib
@@ -8,6 +8,9 @@ import signal
 import sys
 import threading
 import time
+import urllib.parse
+import uuid
+from typing import NamedTuple
 
 import httpx
 
@@ -33,6 +36,11 @@ class Rejected(Exception):
         self.code = error["code"]
 
 
+class Entry(NamedTuple):
+    value: bytes
+    mod_revision: int
+
+
 def check(response):
     if response.is_success:
         return
@@ -50,15 +58,49 @@ def fail_over(node, reason):
 
 def request(method, path, timeout=1, **options):
     """Try each node once, and return the response's JSON. The request must be safe to repeat."""
+    return send(method, path, timeout, **options).json()
+
+
+def send(method, path, timeout, **options):
     for _ in NODES:
         node = current
         try:
             response = http.request(method, NODES[node] + path, timeout=timeout, **options)
             check(response)
-            return response.json()
+            return response
         except (httpx.TransportError, Unavailable) as error:
             fail_over(node, error)
     raise Unavailable(f"{method} {path} failed on every node")
+
+
+def key_path(key):
+    # With slashes and dots encoded, httpx cannot normalise a key such as `a/../b`.
+    return "/v1/kv/" + urllib.parse.quote(key, safe="").replace(".", "%2E")
+
+
+def get(key, timeout=5):
+    """Return the key's `Entry`, or None if it does not exist. A key is text or bytes."""
+    try:
+        response = send("GET", key_path(key), timeout)
+    except Rejected as error:
+        if error.code == "not_found":
+            return None
+        raise
+    return Entry(response.content, int(response.headers["ETag"].strip('"')))
+
+
+def put(key, value, *, if_revision=None, idempotency_key=None, timeout=5):
+    """Write text or bytes once, however many nodes are tried, and return the key's new mod revision.
+
+    With `if_revision`, raise `Rejected` with the code `condition_failed` unless that is the key's mod revision; 0
+    means that the key must not exist. To call again after `Unavailable`, pass the same `idempotency_key` each time.
+    """
+    headers = {"Idempotency-Key": str(uuid.uuid4()) if idempotency_key is None else idempotency_key}
+    if if_revision == 0:
+        headers["If-None-Match"] = "*"
+    elif if_revision is not None:
+        headers["If-Match"] = f'"{if_revision}"'
+    return request("PUT", key_path(key), timeout, content=value, headers=headers)["revision"]
 
 
 def watch(prefix, revision):

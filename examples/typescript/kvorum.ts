@@ -1,4 +1,4 @@
-// What the examples share: requests that fail over, watches, and leases that renew themselves.
+// What the examples share: reads and writes that fail over, watches, and leases that renew themselves.
 
 import { setTimeout as sleep } from "node:timers/promises";
 
@@ -11,8 +11,10 @@ const WATCHDOG_MS = 20_000;
 const headers: Record<string, string> = {};
 let current = 0; // The index of the node to try first.
 
+type Options = Omit<RequestInit, "headers"> & { headers?: Record<string, string> };
 type Bytes = Partial<Record<"key" | "key_base64" | "value" | "value_base64", string>>;
 export type Item = Bytes & { create_revision: number; lease?: number };
+export type Entry = { value: Buffer; modRevision: number };
 export type Change = Bytes & { type: "put" | "delete" };
 
 /** No node could serve the request. A write may have been applied all the same. */
@@ -27,8 +29,8 @@ export class Rejected extends Error {
   }
 }
 
-async function send(node: number, path: string, options: RequestInit): Promise<Response> {
-  const response = await fetch(NODES[node] + path, { ...options, headers });
+async function send(node: number, path: string, options: Options): Promise<Response> {
+  const response = await fetch(NODES[node] + path, { ...options, headers: { ...headers, ...options.headers } });
   if (response.ok) return response;
   const body = await response.text();
   if (response.status === 429 || response.status >= 500) throw new Unavailable(body);
@@ -43,16 +45,59 @@ function failOver(node: number, error: unknown) {
 
 /** Tries each node once, and returns the response's JSON. The request must be safe to repeat. */
 export async function request<T>(method: string, path: string, body?: string, timeoutMs = 1_000): Promise<T> {
+  return onAnyNode(path, { method, body }, timeoutMs, (response) => response.json() as Promise<T>);
+}
+
+async function onAnyNode<T>(path: string, options: Options, timeoutMs: number, read: (_: Response) => Promise<T>) {
   for (const _ of NODES) {
     const node = current;
     try {
-      const response = await send(node, path, { method, body, signal: AbortSignal.timeout(timeoutMs) });
-      return (await response.json()) as T;
+      return await read(await send(node, path, { ...options, signal: AbortSignal.timeout(timeoutMs) }));
     } catch (error) {
       failOver(node, error);
     }
   }
-  throw new Unavailable(`${method} ${path} failed on every node`);
+  throw new Unavailable(`${options.method} ${path} failed on every node`);
+}
+
+function keyPath(key: string | Uint8Array): string {
+  const encoded = Buffer.from(key).toString("hex").replaceAll(/../g, "%$&");
+  // `fetch` would drop these from the path, even though they are encoded.
+  if (encoded === "%2e" || encoded === "%2e%2e") throw new RangeError('the keys "." and ".." cannot be in a URL');
+  return `/v1/kv/${encoded}`;
+}
+
+/** Returns the key's entry, or undefined if it does not exist. */
+export async function get(key: string | Uint8Array, timeoutMs = 5_000): Promise<Entry | undefined> {
+  try {
+    return await onAnyNode(keyPath(key), { method: "GET" }, timeoutMs, async (response) => ({
+      value: Buffer.from(await response.arrayBuffer()),
+      modRevision: Number(response.headers.get("ETag")!.replaceAll('"', "")),
+    }));
+  } catch (error) {
+    if (error instanceof Rejected && error.code === "not_found") return undefined;
+    throw error;
+  }
+}
+
+/**
+ * Writes once, however many nodes are tried, and returns the key's new mod revision.
+ *
+ * With `ifRevision`, throws `Rejected` with the code `condition_failed` unless that is the key's mod revision; 0 means
+ * that the key must not exist. To call again after `Unavailable`, pass the same `idempotencyKey` each time.
+ */
+export async function put(
+  key: string | Uint8Array,
+  value: string | Uint8Array,
+  options: { ifRevision?: number; idempotencyKey?: string; timeoutMs?: number } = {},
+): Promise<number> {
+  const { ifRevision, idempotencyKey = crypto.randomUUID(), timeoutMs = 5_000 } = options;
+  const headers: Record<string, string> = { "Idempotency-Key": idempotencyKey };
+  if (ifRevision === 0) headers["If-None-Match"] = "*";
+  else if (ifRevision !== undefined) headers["If-Match"] = `"${ifRevision}"`;
+
+  const read = async (response: Response) => ((await response.json()) as { revision: number }).revision;
+  return onAnyNode(keyPath(key), { method: "PUT", body: Buffer.from(value), headers }, timeoutMs, read);
 }
 
 /** Yields the events of each revision after `revision`, resuming on another node if one fails. */

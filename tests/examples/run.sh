@@ -197,6 +197,14 @@ outlast_leases() {
 
 # ---- the parts
 
+python_reads_and_writes() {
+    KVORUM_ENDPOINTS=$ENDPOINTS PYTHONPATH=$EXAMPLES/python "$HTTPX/bin/python" -B "$ROOT/tests/examples/keys.py"
+}
+
+typescript_reads_and_writes() {
+    KVORUM_ENDPOINTS=$ENDPOINTS node "$ROOT/tests/examples/keys.mjs"
+}
+
 programs_start() {
     LEADER=$(($("$BINARY" status --endpoints "$ENDPOINTS" --json | jq -e .leader_id) - 1))
     FOLLOWER=$(((LEADER + 1) % NODES)) SURVIVOR=$(((LEADER + 2) % NODES))
@@ -324,6 +332,8 @@ fi
 if [[ -n ${RUST_EXAMPLES-} ]]; then LANGUAGES+=(rust); else skip 'Rust' 'RUST_EXAMPLES is not set'; fi
 
 part 'the cluster starts' start_kvorum nodes "$BINARY" "$BASE_PORT" "$NODES"
+part 'the shared Python code reads and writes keys' python_reads_and_writes
+part 'the shared TypeScript code reads and writes keys' typescript_reads_and_writes
 part "the examples start: ${LANGUAGES[*]}" programs_start
 part 'the configuration follows a transaction' follows_changes
 part 'watches, elections and registrations survive a leader failover' survives_failover
