@@ -44,8 +44,7 @@ unpack() {
 # rejoin NODE SERVER [FLAG...]
 rejoin() {
     serve_kvorum "$NAME" "$2" "$BASE_PORT" "$1" "${SERVER_FLAGS[@]}" "${@:3}"
-    until_true "node $(($1 + 1)) is ready" http_ok GET "$(http "$1")/ready"
-    until_true "node $(($1 + 1)) has caught up" has_caught_up "$1"
+    as_root "$NEW" "$(all_from $(($1 + 1)))" status --wait "${DEADLINE}s"
     await_progress
 }
 

@@ -133,6 +133,8 @@ mod slow_requests;
 mod split_brain;
 mod standby;
 #[cfg(test)]
+mod status_wait;
+#[cfg(test)]
 #[path = "../support/mod.rs"]
 mod support;
 #[cfg(test)]

@@ -83,10 +83,6 @@ have_level() {
     done
 }
 
-has_caught_up() {
-    [[ $(query_node "$1" /v1/members | jq ".members[] | select(.id == $1 + 1).lag") == 0 ]]
-}
-
 # ---- nodes
 
 start_cluster() {

@@ -5,6 +5,7 @@
 //! still useful.
 
 mod advice;
+mod wait;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use kvorum_client::{
 use serde::Serialize;
 
 pub(crate) use self::advice::Placeholders;
-use crate::args::{ClientArgs, help};
+use crate::args::{ClientArgs, help, parse_duration};
 use crate::failure::{Exit, Failure};
 use crate::history::ReusableOptions;
 use crate::output::{BAD, GOOD, Io, WARNING, escape, human_size, or_dash};
@@ -27,6 +28,7 @@ use crate::output::{BAD, GOOD, Io, WARNING, escape, human_size, or_dash};
 pub(crate) const HELP: &str = help!(
     "  kvorum status
   kvorum status --endpoints 10.0.0.1:21001,10.0.0.2:21001
+  kvorum status --wait 2m
   kvorum status -o json | jq -r '.nodes[] | select(.leader).client_addr'
 
 The lines below the table say how many more nodes can fail, and how to fix each
@@ -40,7 +42,12 @@ only to users who may read all keys. CERTIFICATE is the remaining validity of a 
 certificate, if it has one. The exit code is 5 if no leader is confirmed, and 1 if an
 alarm is active, data is corrupt, a disk has stalled, a running node's peer port is
 blocked, a new cluster was forced from a member, the endpoints belong to different clusters,
-continuous backup is failing, or settings differ between nodes."
+continuous backup is failing, or settings differ between nodes.
+
+With --wait, the exit code is 0 as soon as every voter is ready and has applied what was
+committed when the command started, so the next node can be restarted. At the deadline it
+is 5, and the error names the other voters, or 1 for an alarm or a split brain. Learners,
+a failing backup and settings that differ are shown, but do not affect the exit code."
 );
 
 /// Nodes learn of a new leader at different times. Poll up to this many times for them to agree.
@@ -52,6 +59,9 @@ const OTHER_NODES_TIMEOUT: Duration = Duration::from_secs(3);
 /// Arguments of `status`.
 #[derive(Debug, Args)]
 pub struct StatusArgs {
+    /// Wait up to this long until every voter is ready and has caught up: 30s, 2m
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    wait: Option<Duration>,
     #[command(flatten)]
     repeated: ReusableOptions,
     #[command(flatten)]
@@ -197,12 +207,20 @@ async fn split_brain(client: Client) -> Option<Failure> {
 
 pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
-    let (overview, split_brain) = tokio::join!(fetch_overview(&client), split_brain(args.client.client()?));
-    let mut overview = overview?;
+    let split_brain = Box::pin(split_brain(args.client.client()?));
+    let (overview, pending, split_brain) = if let Some(limit) = args.wait {
+        // The endpoints are compared last, because they may all be down at first.
+        let (overview, pending) = Box::pin(wait::poll(&client, limit)).await?;
+        (overview, Some(pending), split_brain.await)
+    } else {
+        let (overview, split_brain) = tokio::join!(fetch_overview(&client), split_brain);
+        let mut overview = overview?;
 
-    // Unresponsive nodes can make each poll slow, so the polling has an overall timeout.
-    let timeout = args.client.timeout_or(kvorum_client::DEFAULT_TIMEOUT) / 2;
-    let _ = tokio::time::timeout(timeout, poll_until_settled(&client, &mut overview)).await;
+        // Unresponsive nodes can make each poll slow, so the polling has an overall timeout.
+        let timeout = args.client.timeout_or(kvorum_client::DEFAULT_TIMEOUT) / 2;
+        let _ = tokio::time::timeout(timeout, poll_until_settled(&client, &mut overview)).await;
+        (overview, None, split_brain)
+    };
 
     // A split brain that a node reports takes precedence over one that is found by comparing the endpoints.
     let reported = overview.nodes.iter().find_map(|node| node.split_brain.as_ref()).map(|description| {
@@ -228,7 +246,10 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
     if let Some(failure) = split_brain {
         return Err(failure);
     }
-    check_health(&overview, &cluster)
+    match pending {
+        Some(pending) => wait::verdict(&overview, &pending, &cluster),
+        None => check_health(&overview, &cluster),
+    }
 }
 
 /// Refreshes `overview` from the same node until it is settled, a request fails, or the polls are used up.
