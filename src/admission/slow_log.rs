@@ -86,6 +86,7 @@ pub(crate) struct SlowRequestTimer<'a> {
     /// Set once the request is authorized. Others are not logged, or any client could fill the log.
     pub(crate) principal: Option<Principal>,
     pub(crate) stages: StageTimer,
+    is_discarded: bool,
 }
 
 impl SlowRequests {
@@ -102,7 +103,14 @@ impl SlowRequests {
 
     /// Starts timing a request from the client at `from`.
     pub(crate) fn time<'a>(&'a self, request: Request<'a>, from: Option<SocketAddr>) -> SlowRequestTimer<'a> {
-        SlowRequestTimer { log: self, request, from, principal: None, stages: StageTimer::start() }
+        SlowRequestTimer {
+            log: self,
+            request,
+            from,
+            principal: None,
+            stages: StageTimer::start(),
+            is_discarded: false,
+        }
     }
 
     /// Returns the latest slow requests, newest first, including those whose line was suppressed.
@@ -181,14 +189,16 @@ impl SlowRequestTimer<'_> {
 
     /// Leaves the request out of the log, however long it takes.
     pub(crate) fn discard(&mut self) {
-        self.principal = None;
+        self.is_discarded = true;
     }
 
     fn end(&mut self, outcome: &'static str, response_bytes: impl FnOnce() -> usize) {
         let Some(principal) = self.principal.take() else { return };
         let times = self.stages.read();
         let took: Duration = times.iter().sum();
-        if took <= self.log.unary_threshold.unwrap_or(Duration::MAX).min(self.log.threshold) {
+        if self.is_discarded
+            || took <= self.log.unary_threshold.unwrap_or(Duration::MAX).min(self.log.threshold)
+        {
             return;
         }
 

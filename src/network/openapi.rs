@@ -43,7 +43,7 @@ const SWAGGER_UI_PATH: &str = "/docs/";
         quotas::list, quotas::get, quotas::set, quotas::remove, quotas::set_lease_limit,
         status::health, status::ready, status::version, status::status, status::metrics, stats::load,
         status::metrics_text,
-        stats::metrics_history, stats::slow_requests,
+        stats::metrics_history, stats::slow_requests, stats::top,
         document, redirect_to_swagger_ui, swagger_ui, console::redirect_root, console::redirect_to_index, console::file,
     ),
     components(schemas(kvorum_api::CountResponse, watch::ChangeMessage, watch::ProgressMessage)),

@@ -103,6 +103,7 @@ impl RouteTable {
         table.on(Method::GET, "/v1/load", stats::load);
         table.on(Method::GET, "/v1/metrics/history", stats::metrics_history);
         table.on(Method::GET, "/v1/slow-requests", stats::slow_requests);
+        table.on(Method::GET, "/v1/top", stats::top);
         table.on(Method::POST, "/init", management::init);
         table.on(Method::POST, "/add-learner", management::add_learner);
         table.on(Method::POST, "/change-membership", management::change_membership);

@@ -43,6 +43,7 @@ use kvorum_core::memory_budget::{AtomicFlowKey, FlowKey};
 use self::authentication::PresentedCredentials;
 pub use self::backups::BackupPermit;
 use super::Service;
+use super::load::LoadSource;
 use crate::admission::connections::PreAuthPermit;
 use crate::admission::controller::{ConcurrencyPermit, Requester};
 use crate::admission::request_tracker::TrackedRequest;
@@ -138,6 +139,12 @@ impl Caller {
     fn requester<'a>(&self, principal: &'a Principal) -> Requester<'a> {
         let from = self.client_addr.map(|from| from.ip());
         Requester { principal, from, flow_key: self.flow_key(), is_exempt: self.is_exempt }
+    }
+
+    /// Identifies this caller, authorized as `principal`, to the load tracker.
+    fn load_source<'a>(&self, principal: Option<&'a Principal>) -> LoadSource<'a> {
+        static ANONYMOUS: Principal = Principal::Anonymous;
+        LoadSource::new(principal.unwrap_or(&ANONYMOUS), self.client_addr)
     }
 
     /// Acquires a concurrency permit in request class `class` on behalf of `principal`.

@@ -17,7 +17,9 @@ pub mod status;
 
 mod auth;
 mod config_monitor;
+mod heavy_hitters;
 mod hot_prefixes;
+mod load;
 mod metrics_history;
 mod security_warnings;
 mod stats;
@@ -64,6 +66,7 @@ pub use kvorum_api::SnapshotInfo;
 pub use kvorum_api::{ArchivePoint, ArchiveWindow, BackupStatus, TestRestore};
 pub use kvorum_api::{ClusterStatus, MemberStatus};
 pub use kvorum_api::{RaisedAlarm, Status};
+pub use load::{LoadName, TopLoad};
 pub use metrics::{EtcdMetrics, MetricsVisibility};
 pub use metrics_history::{HistoryStep, STEP_MS, StepMetrics};
 pub use security_warnings::ListenAddrs;

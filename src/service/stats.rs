@@ -10,7 +10,7 @@ use kvorum_core::error::Error;
 use kvorum_core::metrics::{Counter, Histogram, MetricSet};
 use parking_lot::Mutex;
 
-use super::hot_prefixes::PrefixSampler;
+use super::load::LoadTracker;
 use super::metrics_history::MetricsHistory;
 use super::security_warnings::ListenAddrs;
 use crate::admission::slow_log::SlowRequests;
@@ -24,8 +24,8 @@ pub(super) struct Stats {
     pub(super) txns: Counter,
     pub(super) reads: Reads,
     pub(super) slow: SlowRequests,
-    /// Reads and writes by key prefix.
-    pub(super) prefix_sampler: PrefixSampler,
+    /// Load by user, address and key prefix.
+    pub(super) load: LoadTracker,
     /// The last hour of all members' metrics.
     pub(super) history: MetricsHistory,
     /// Collects the metrics of the layers above the service.
@@ -96,7 +96,7 @@ impl Stats {
             txns: Counter::default(),
             reads: Reads::default(),
             slow: SlowRequests::new(logging),
-            prefix_sampler: PrefixSampler::new(tokio::time::Instant::now()),
+            load: LoadTracker::new(tokio::time::Instant::now()),
             history: MetricsHistory::default(),
             extra_metrics: OnceLock::new(),
             cert_expires_in_days: OnceLock::new(),

@@ -150,6 +150,11 @@ impl WatchSession {
         self.watchers.iter().map(|(id, watcher)| (*id, &watcher.keys))
     }
 
+    /// Returns whether [`Self::watched`] lists `id`.
+    pub fn has_watcher(&self, id: i64) -> bool {
+        self.watchers.contains_key(&id)
+    }
+
     /// Returns the number of watchers.
     pub fn len(&self) -> usize {
         self.watchers.len()

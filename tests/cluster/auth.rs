@@ -19,6 +19,7 @@ mod restored;
 mod rotation;
 mod routes;
 mod tokens;
+mod top;
 mod unauthenticated;
 mod watch;
 

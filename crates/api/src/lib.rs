@@ -18,6 +18,7 @@ mod backup_verdict;
 mod cluster;
 mod error_code;
 mod kv;
+mod load;
 mod maintenance;
 
 pub use advice::*;
@@ -26,4 +27,5 @@ pub use backup_verdict::*;
 pub use cluster::*;
 pub use error_code::*;
 pub use kv::*;
+pub use load::*;
 pub use maintenance::*;

@@ -5,10 +5,11 @@ use kvorum_api::ErrorCode;
 use serde_json::{Map, Value, json};
 
 /// The values of string parameters, by operation and name.
-const PARAMETER_ENUMS: [(&str, &str, &[&str]); 4] = [
+const PARAMETER_ENUMS: [(&str, &str, &[&str]); 5] = [
     ("can", "permission", &["read", "write"]),
     ("changes", "only", &["delete"]),
     ("disarm_alarms", "alarm", &["NOSPACE", "CORRUPT"]),
+    ("top", "by", &["user", "address", "prefix"]),
     ("watch", "only", &["put", "delete"]),
 ];
 /// The values of string fields, by schema and name. Error codes and node roles are left open, because a generated

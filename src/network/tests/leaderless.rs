@@ -23,6 +23,7 @@ fn reads_default_to_linearizable_except_in_base_api() {
         ("GET", "/v1/auth/policy", "", 503),
         ("GET", "/v1/auth/policy?consistency=local", "", 200),
         ("GET", "/v1/metrics/history", "", 200),
+        ("GET", "/v1/top", "", 200),
         ("GET", "/v1/alarms", "", 503),
         ("POST", "/read", "\"k\"", 200),
         ("POST", "/read?consistency=linearizable", "\"k\"", 503),

@@ -24,12 +24,13 @@ use crate::members::changes::list::ClusterMember;
 use crate::members::peers::handshake::HandshakeResponse;
 use crate::openraft_network::forward::{ManageRequest, ManageResponse};
 use crate::service::hot_prefixes::LoadByPrefix;
+use crate::service::load::TopLoad;
 use crate::service::metrics::MetricsVisibility;
 use crate::service::metrics_history::HistoryStep;
 use crate::service::status::StateHash;
 use kvorum_api::SnapshotInfo;
 use kvorum_api::Status;
-use kvorum_api::{ClusterStatus, ErrorCode};
+use kvorum_api::{ClusterStatus, ErrorCode, TopBy, TopMember};
 
 /// Maximum number of unstarted members. The leader polls each of them.
 const MAX_UNSTARTED_MEMBERS: usize = 100;
@@ -324,6 +325,23 @@ impl Caller {
         Ok((self.service.stats.slow.recent(), self.service.node.config.logging.slow_request))
     }
 
+    /// Returns this node's load in the last minute, and the members, each of which counts its own.
+    ///
+    /// # Errors
+    /// As for [`Self::slow_requests`].
+    pub async fn top(&self, by: TopBy) -> Result<(TopLoad, Vec<TopMember>), Error> {
+        self.authorize(Request::SlowRequests).await?;
+
+        let peers = &self.service.members.peers;
+        peers.discover_client_addrs().await;
+        let membership = self.service.consensus.raft_status().membership;
+        let members = membership
+            .nodes()
+            .map(|(id, node)| TopMember { id: *id, client_addr: peers.http_addr(*id, &node.addr) })
+            .collect();
+        Ok((self.service.stats.load.last_minute(by), members))
+    }
+
     /// Returns this node's recent reads and writes per key prefix, for the prefixes that the caller may read.
     ///
     /// # Errors
@@ -331,7 +349,7 @@ impl Caller {
     pub async fn load_by_prefix(&self) -> Result<LoadByPrefix, Error> {
         let principal = self.authorize(Request::ClusterInfo).await?;
         let auth_store = self.service.node.state_machine.auth_store_arc();
-        let LoadByPrefix { seconds, mut prefixes } = self.service.stats.prefix_sampler.read();
+        let LoadByPrefix { seconds, mut prefixes } = self.service.stats.load.last_hour();
         prefixes.retain(|load| {
             let keys = KeyRange::prefix(load.prefix.clone());
             auth_store.authorize_read(&principal, &keys).is_none()

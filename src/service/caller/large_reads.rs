@@ -20,6 +20,7 @@ use super::reads::item_bytes;
 use super::txn::{reads_one_key, reads_single_keys};
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
+use crate::service::load::StreamSource;
 use crate::service::validate::{check_range, check_txn};
 use crate::store::MAX_PINNED_TIME;
 
@@ -45,6 +46,7 @@ pub struct TailPages {
 /// The state that the tails of one response share.
 struct StreamedResponse {
     caller: Caller,
+    source: StreamSource,
     deadline: Deadline,
     /// What remains of each range, or why the response has been ended.
     unread: Mutex<Result<Vec<Option<RangeTail>>, Error>>,
@@ -57,6 +59,7 @@ impl StreamedResponse {
         let node = &self.caller.service.node;
         let caller = self.caller.flow_key();
         let (page, rest) = node.scan(caller, self.deadline, move |_, budget| tail.next_page(budget)).await?;
+        self.caller.service.stats.load.count_streamed(&self.source, item_bytes(&page));
         self.replace(index, rest).map(|_| Some(page))
     }
 
@@ -166,12 +169,13 @@ impl Caller {
 
         // The streams share the unread tails. Dropping the last of them ends the task below.
         let deadline = Deadline::after(self.client_timeout.unwrap_or(Duration::MAX).min(MAX_PINNED_TIME));
+        let source = self.load_source(principal.as_ref()).stream(Request::Txn(&txn));
         let caller = self.for_stream_of(principal);
         let finished = CancellationToken::new();
         let unread = Mutex::new(Ok(tails));
         let guard = finished.clone().drop_guard();
         let response =
-            Arc::new(StreamedResponse { caller: caller.clone(), deadline, unread, _finished: guard });
+            Arc::new(StreamedResponse { caller: caller.clone(), source, deadline, unread, _finished: guard });
 
         // If the view expires or the permission is revoked, the error replaces the tails.
         let weak = Arc::downgrade(&response);

@@ -94,7 +94,6 @@ impl Caller {
         };
 
         timer.stages.enter(Stage::Scan);
-        self.service.stats.prefix_sampler.record(request);
         self.service.stats.reads.ranges.increment();
         Ok(ReadGuard { deadline: self.read_deadline(deadline), auth_store, _permit: permit, request, timer })
     }
@@ -117,6 +116,9 @@ impl Caller {
         read: impl Future<Output = Result<T, Error>>,
         size: impl FnOnce(&T) -> usize,
     ) -> Result<T, Error> {
+        let source = self.load_source(guard.timer.principal.as_ref());
+        let counted = self.service.stats.load.begin(source, guard.request);
+
         let mut result = self.until_revoked(guard.request, read).await;
         let is_unchanged = {
             let auth_store = self.service.node.state_machine.auth_store();
@@ -126,7 +128,10 @@ impl Caller {
         if !is_unchanged {
             result = self.authorize_until(guard.deadline, guard.request).await.and(result);
         }
-        guard.timer.finish(&result, size);
+
+        let bytes = result.as_ref().map_or(0, size);
+        counted.finish(bytes);
+        guard.timer.finish(&result, |_| bytes);
         result
     }
 

@@ -7,15 +7,18 @@
 use std::collections::HashMap;
 
 use kvorum_config::RequestClass;
-use kvorum_core::auth::{AuthError, Principal};
+use kvorum_core::auth::{AuthError, Principal, Request};
 use kvorum_core::error::Error;
 use kvorum_core::keyspace::KeyRange;
 use kvorum_core::overload_limit::LimitKind;
 use tokio::sync::watch;
 
 use super::Caller;
+use crate::service::load::CountedWatch;
 use crate::store::auth_tokens::TokenHold;
-use crate::watch::{ALL_WATCHERS, CancelReason, CreateWatchError, WatchMessage, WatchRequest, WatchSession};
+use crate::watch::{
+    ALL_WATCHERS, CancelReason, CreateWatchError, WatchEvent, WatchMessage, WatchRequest, WatchSession,
+};
 
 /// Why a watcher could not be created.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -40,6 +43,8 @@ pub struct Watches {
     /// Revoked watchers whose cancellation has not been delivered yet.
     forbidden: HashMap<i64, AuthError>,
     token_hold: Option<TokenHold>,
+    /// The running watchers, as they count towards the node's load.
+    counted: HashMap<i64, CountedWatch>,
 }
 
 impl Caller {
@@ -53,6 +58,7 @@ impl Caller {
             auth_changes: service.node.state_machine.watch_auth_store(),
             forbidden: HashMap::new(),
             token_hold: None,
+            counted: HashMap::new(),
         }
     }
 }
@@ -87,6 +93,7 @@ impl Watches {
         self.reauthorize_if_changed();
         let principal = self.caller.authorize_watch(&request.keys).await?;
         let _permit = self.caller.admit(RequestClass::Watches, &principal)?;
+        let source = self.caller.load_source(Some(&principal)).stream(Request::Read(&request.keys));
         // While authentication is off every caller is anonymous, which must not replace a known user.
         if self.principal.is_none() || !matches!(principal, Principal::Anonymous) {
             self.principal = Some(principal);
@@ -97,7 +104,10 @@ impl Watches {
         if let Err(CreateWatchError::TooMany { .. } | CreateWatchError::KeysTooLarge) = created {
             self.caller.service.admission.overload.record(LimitKind::Streams, None);
         }
-        Ok(created?)
+
+        let id = created?;
+        self.counted.insert(id, self.caller.service.stats.load.count_watch(source));
+        Ok(id)
     }
 
     /// Checks that this node can serve new watchers. One that is being refilled would replay old events as
@@ -119,6 +129,7 @@ impl Watches {
         // Messages already queued for the watcher are still delivered after the cancellation, so they must be
         // authorized.
         self.reauthorize_if_changed();
+        self.counted.remove(&id);
         self.session.cancel(id)
     }
 
@@ -160,8 +171,26 @@ impl Watches {
             // Check after dequeuing: every auth change that precedes the message is visible by now.
             self.reauthorize_if_changed();
             if let Some(message) = self.filter_message(message) {
+                self.count_load(&message);
                 return Some(message);
             }
+        }
+    }
+
+    /// Counts the bytes of events, and stops counting a watcher that the server has canceled.
+    fn count_load(&mut self, message: &WatchMessage) {
+        if let WatchMessage::Events { id, events, .. } = message
+            && let Some(counted) = self.counted.get(id)
+        {
+            let bytes = events.iter().map(WatchEvent::bytes).sum();
+            self.caller.service.stats.load.count_streamed(&counted.source, bytes);
+        }
+
+        // The client may have reused the ID since.
+        if let WatchMessage::Canceled { id, .. } = message
+            && !self.session.has_watcher(*id)
+        {
+            self.counted.remove(id);
         }
     }
 

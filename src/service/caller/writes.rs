@@ -244,8 +244,12 @@ impl Caller {
         let result =
             match self.admit_written_bytes(command, requester, stored.is_some()).inspect_err(rejected) {
                 Ok(()) => {
-                    stats.prefix_sampler.record(Request::Write(command));
-                    self.service.timed_write(self.flow_key(), command, self.deadline(), timer).await
+                    let source = self.load_source(Some(&command.principal));
+                    let counted = stats.load.begin(source, Request::Write(command));
+                    let result =
+                        self.service.timed_write(self.flow_key(), command, self.deadline(), timer).await;
+                    counted.finish(result.as_ref().map_or(0, item_bytes));
+                    result
                 }
                 Err(error) => Err(error),
             };

@@ -70,7 +70,7 @@ const KEY_ROUTES: [&str; 17] = [
 ];
 
 /// Routes that need the `root` role.
-const ROOT_ROUTES: [&str; 22] = [
+const ROOT_ROUTES: [&str; 23] = [
     "POST /init",
     "POST /add-learner",
     "POST /change-membership",
@@ -93,6 +93,7 @@ const ROOT_ROUTES: [&str; 22] = [
     "DELETE /v1/auth/rotation",
     // Or the monitoring role, with read permission on all keys.
     "GET /v1/slow-requests",
+    "GET /v1/top",
     // When asking about another user.
     "GET /v1/auth/can",
 ];

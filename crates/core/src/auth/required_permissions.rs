@@ -37,7 +37,7 @@ pub enum Request<'a> {
     Role(&'a str),
     /// Requests the state hash at any revision. The hash can be used to test guesses of any key and value.
     Hash,
-    /// Lists the slow requests, which name any user, client and key.
+    /// Lists the slow requests or the heaviest clients, which name any user, client and key.
     SlowRequests,
     /// Reads administrative data: all users and roles.
     ListAuth,
