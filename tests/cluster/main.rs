@@ -142,6 +142,8 @@ mod tls;
 #[cfg(test)]
 mod tokens_and_limits;
 #[cfg(test)]
+mod top;
+#[cfg(test)]
 mod ttl_put;
 #[cfg(test)]
 mod typos;

@@ -49,6 +49,7 @@ mod status;
 #[cfg(test)]
 mod testing;
 pub mod time_spec;
+mod top;
 mod txn;
 pub mod usage;
 mod user;
@@ -147,6 +148,9 @@ pub enum Command {
     /// Show the latest slow requests, and where they spent their time
     #[command(after_help = slow::HELP)]
     Slow(Box<slow::SlowArgs>),
+    /// Show the last minute's load, by user, address or key prefix
+    #[command(after_help = top::HELP)]
+    Top(Box<top::TopArgs>),
     /// Discard the history before a revision
     #[command(after_help = compact::HELP)]
     Compact(Box<CompactArgs>),
@@ -235,6 +239,7 @@ impl Command {
             Self::Elect(args) => &args.client,
             Self::Du(args) => &args.client,
             Self::Slow(args) => &args.client,
+            Self::Top(args) => &args.client,
             Self::Compact(args) => &args.client,
             Self::BumpRevision(args) => &args.client,
             Self::Export(args) => &args.client,
@@ -345,6 +350,7 @@ async fn dispatch(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>
         Command::Elect(args) => lock::elect(*args, io).await,
         Command::Du(args) => du::du(*args, io).await,
         Command::Slow(args) => slow::slow(*args, io).await,
+        Command::Top(args) => top::top(*args, io).await,
         Command::Compact(args) => compact::compact(*args, io).await,
         Command::BumpRevision(args) => bump_revision::bump_revision(*args, io).await,
         Command::Export(args) => export::export(*args, io).await,

@@ -19,6 +19,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
             "status",
             "du",
             "slow",
+            "top",
             "member",
             "leader",
             "upgrade",

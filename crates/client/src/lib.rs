@@ -32,6 +32,7 @@ mod session;
 mod slow_requests;
 mod sse;
 mod stamp;
+mod top;
 mod txn;
 mod usage;
 mod watch;
@@ -57,6 +58,8 @@ pub use kvorum_api::{
     Severity, SnapshotInfo as Snapshot, SortTarget as SortBy, Status as NodeStatus, TestRestore,
     VersionResponse as VersionInfo,
 };
+#[doc(inline)]
+pub use kvorum_api::{LoadCounts, TopBy, TopMember};
 pub use kvorum_client_tls::{Tls, TlsFault};
 pub use lease::{LeaseDetail, LeaseDetails, LeaseStatus};
 pub use list::{ListOptions, Page, Scan};
@@ -67,6 +70,7 @@ pub use quota::Quota;
 pub use range::Range;
 pub use session::Session;
 pub use slow_requests::{SlowRequest, SlowRequests};
+pub use top::{Top, TopName, TopRow};
 pub use txn::{Compare, Get, Operation, OperationResult, Put, Target, Txn, TxnOptions, TxnResponse};
 pub use usage::{Usage, UsageEntry, UsageOptions, UsagePage};
 pub use watch::{Event, EventKind, Watch, WatchMessage, WatchOptions};
