@@ -59,7 +59,7 @@ fn for_each_txn_key(txn: &Txn, visit: &mut impl FnMut(&[u8], LoadCounts)) {
     for op in branch {
         match op {
             Op::Put(put) => {
-                visit(&put.key, write_of(put.key.len() + put.value.as_ref().map_or(0, Bytes::len)))
+                visit(&put.key, write_of(put.key.len() + put.value.as_ref().map_or(0, Bytes::len)));
             }
             Op::Delete(delete) => visit(delete.keys.start(), write_of(0)),
             Op::Range(request) => visit(request.keys.start(), READ),
