@@ -256,15 +256,26 @@ impl LoadTracker {
     /// Returns this thread's tally for the current slot.
     fn own_tally(&self) -> MutexGuard<'_, LoadTally> {
         let second = self.second();
-        if second / SLOT_SECONDS > self.slot.load(Ordering::Acquire) {
-            drop(self.collect_tallies(second));
+        let has_slot_ended = || second / SLOT_SECONDS > self.slot.load(Ordering::Acquire);
+        if has_slot_ended() {
+            // All threads notice this at once, but only the first has anything to collect.
+            let mut history = self.history.lock();
+            if has_slot_ended() {
+                self.collect_into(&mut history, second);
+            }
         }
         self.shards.get(SHARD.with(|shard| *shard)).expect("all shards exist").0.lock()
     }
 
-    /// Moves the threads' tallies into the history, and advances that to `second`.
+    /// Returns the history as of `second`.
     fn collect_tallies(&self, second: u64) -> MutexGuard<'_, LoadHistory> {
         let mut history = self.history.lock();
+        self.collect_into(&mut history, second);
+        history
+    }
+
+    /// Moves the threads' tallies into the history, and advances that to `second`.
+    fn collect_into(&self, history: &mut LoadHistory, second: u64) {
         let mut collected = LoadTally::default();
         for shard in &self.shards {
             let tally = mem::take(&mut *shard.0.lock());
@@ -278,7 +289,6 @@ impl LoadTracker {
 
         history.minute.retain(|slot, _| slot + SLOTS_PER_MINUTE >= second / SLOT_SECONDS);
         history.hour.advance_to(second / 60);
-        history
     }
 
     fn second(&self) -> u64 {

@@ -177,6 +177,9 @@ async fn apply_rejects_a_doubtful_command_or_source_before_any_write() {
         (with_entry("cp -r empty/.git e; ln -s .git/config e/b"), 1, "into .git"),
         (with_entry("ln -s nothing e/b"), 1, "cannot read e/b"),
         (with_entry("ln -s . e/b"), 1, "cannot read e/b"),
+        ("ln -s empty/.git git; kvorum apply git/ p/".to_owned(), 1, "git: it is a symbolic link into .git"),
+        ("kvorum export --prefix p/ --dir git --prune".to_owned(), 1, "into .git"),
+        ("kvorum apply d /registry/pods/ --dry-run".to_owned(), 2, "--one-per-revision"),
         (with_entry("mkfifo e/b"), 1, "e/b: it is neither"),
     ] {
         team.changes_nothing(&command, code, expected).await;

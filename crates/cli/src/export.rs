@@ -46,7 +46,7 @@ Keys that are corrupt on all nodes are omitted and reported; the exit code is th
 
 With --dir, each key becomes a file whose path is the rest of the key after the prefix, as
 `kvorum apply` reads it. Keys with a lease are skipped. Only files that differ are replaced, each
-atomically and with its old mode; new ones are readable only by you. Symbolic links are not
+atomically and with its old mode; new ones are readable only by you. Symbolic links in it are not
 followed. If a key is unreadable or cannot be a file, such as a/../b, a/, .git/config, or a beside
 a/b, no file is changed. --prune also replaces links and directories that are in a file's way. It
 keeps .git and names that start with two dots, and fails if there are no keys."

@@ -3,8 +3,11 @@
 //! `apply` and `export --dir` share them, so that each reads exactly what the other writes.
 
 use std::ffi::OsStr;
+use std::io;
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+use crate::failure::Failure;
 
 /// Linux's limit on the name of a file.
 const MAX_NAME_BYTES: usize = 255;
@@ -13,6 +16,32 @@ const MAX_NAME_BYTES: usize = 255;
 /// mounted `ConfigMap`. Some file systems ignore case, so `.GIT` is Git's too.
 pub(crate) fn is_skipped(name: &OsStr) -> bool {
     name.eq_ignore_ascii_case(".git") || name.as_bytes().starts_with(b"..")
+}
+
+/// Rejects a symbolic link that leaves the canonical path `root`, or enters `.git`. Anyone who can commit a link could
+/// otherwise read or replace the credentials of a job that works on the checkout.
+pub(crate) fn check_link(link: &Path, root: &Path) -> io::Result<()> {
+    match link.canonicalize()?.strip_prefix(root) {
+        Ok(inside) if inside.iter().all(|name| name != ".git") => Ok(()),
+        Ok(_) => Err(io::Error::other("it is a symbolic link into .git")),
+        Err(_) => Err(io::Error::other(format!("it is a symbolic link out of {}", root.display()))),
+    }
+}
+
+/// Applies [`check_link`] to the links in a path under the working directory, which may come from a commit too.
+pub(crate) fn check_directory(directory: &Path) -> Result<(), Failure> {
+    if directory.is_absolute() || directory.starts_with("..") {
+        return Ok(());
+    }
+
+    // Without its components, a trailing slash would hide a link.
+    let directory: PathBuf = directory.components().collect();
+    for link in directory.ancestors().filter(|path| path.is_symlink()) {
+        Path::new(".").canonicalize().and_then(|root| check_link(link, &root)).map_err(|error| {
+            Failure::cannot_read(link, error).hint("if that is intended, give an absolute path")
+        })?;
+    }
+    Ok(())
 }
 
 /// Returns the path for the part of a key after the prefix. It stays inside any directory that it is joined to.

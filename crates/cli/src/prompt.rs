@@ -36,6 +36,15 @@ impl Terminal {
         Self::Script(lines.iter().map(|line| (*line).to_owned()).collect())
     }
 
+    /// Returns whether there is a terminal to prompt on.
+    pub(crate) fn is_available(&self) -> bool {
+        match self {
+            Self::Controlling => File::open("/dev/tty").is_ok(),
+            #[cfg(test)]
+            Self::Script(lines) => !lines.is_empty(),
+        }
+    }
+
     /// Prompts for yes or no. Returns `None` if there is no terminal.
     ///
     /// Blocks until the user replies.

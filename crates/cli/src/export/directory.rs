@@ -12,6 +12,7 @@ use serde_json::json;
 use super::directory_plan::Plan;
 use super::directory_writer::Writer;
 use crate::failure::Failure;
+use crate::key_files::check_directory;
 use crate::output::{Io, Object, escape, key_json, pluralize};
 use crate::signals::StopSignals;
 
@@ -29,6 +30,7 @@ impl<'a> DirectoryExport<'a> {
         if self.prune && !self.prefix.is_empty() && !self.prefix.ends_with(b"/") {
             return Err(Failure::usage("--prune needs a prefix that ends in /"));
         }
+        check_directory(self.dir)?;
 
         // Dropping the writer removes its temporary files. A signal does not interrupt the commit.
         let mut stop = StopSignals::new()?;
@@ -105,6 +107,9 @@ fn report(plan: &Plan<'_>, written: u64, revision: i64, io: &mut Io<'_>) -> Resu
 
     for key in &plan.leased {
         io.notice(&format!("skipped {}: it has a lease", escape(key)));
+    }
+    for (path, _) in plan.stale.iter().filter(|(_, kind)| !kind.is_dir()) {
+        io.notice(&format!("removed {}", path.display()));
     }
     let keys = pluralize(exported, "key");
     let files = pluralize(written, "file");

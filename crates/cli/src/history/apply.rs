@@ -177,7 +177,7 @@ async fn preview(
     let mut comparison = Comparison::open(&now, &wanted, keys, false).await?;
 
     // Values can be secrets, so they stay out of the log of a job unless it asks for them.
-    let shows_values = args.dry_run || args.needs_confirmation();
+    let shows_values = args.dry_run || (args.needs_confirmation() && io.terminal.is_available());
     let mut printer = Printer::new(!shows_values);
     if !shows_values {
         printer.max_listed = 0;
@@ -243,9 +243,6 @@ async fn execute(
     if plan.count() == 0 {
         return Ok(());
     }
-    if args.dry_run {
-        return Err(Failure::Quiet(Exit::ConditionFailed));
-    }
 
     let changes = plan.changes().map_err(unchanged)?;
     let is_split = args.one_per_revision.choose(client, changes.iter().map(|change| &*change.key)).await;
@@ -254,6 +251,9 @@ async fn execute(
         io.line(one_per_revision::NOTICE)?;
     }
 
+    if args.dry_run {
+        return Err(Failure::Quiet(Exit::ConditionFailed));
+    }
     if args.needs_confirmation() {
         let (_, cluster) = args.client.connection.cluster_option(client);
         let question = format!("Change {} in {cluster}?", pluralize(plan.count(), "key"));

@@ -12,7 +12,7 @@ use walkdir::WalkDir;
 use super::source::Source;
 use crate::args::MAX_VALUE_BYTES;
 use crate::failure::Failure;
-use crate::key_files::is_skipped;
+use crate::key_files::{check_directory, check_link, is_skipped};
 use crate::output::human_size;
 
 /// The link that the kubelet replaces to update all files of a mounted `ConfigMap` at once.
@@ -20,6 +20,7 @@ const CONFIG_MAP_VERSION: &str = "..data";
 
 /// Adds the files under `directory` to `source`.
 pub(super) fn read(directory: &Path, source: &mut Source) -> Result<(), Failure> {
+    check_directory(directory)?;
     let root = directory.canonicalize().map_err(|error| Failure::cannot_read(directory, error))?;
     let version = || fs::read_link(directory.join(CONFIG_MAP_VERSION)).ok();
     let version_before = version();
@@ -48,17 +49,6 @@ pub(super) fn read(directory: &Path, source: &mut Source) -> Result<(), Failure>
         return Err(Failure::cannot_read(directory, "it was updated while it was read").hint("try again"));
     }
     Ok(())
-}
-
-/// Rejects a link that would publish a file that is not configuration. Anyone who can commit a link could otherwise
-/// read the credentials of the job that applies it.
-fn check_link(link: &Path, root: &Path) -> io::Result<()> {
-    let target = link.canonicalize()?;
-    match target.strip_prefix(root) {
-        Ok(inside) if inside.iter().all(|name| name != ".git") => Ok(()),
-        Ok(_) => Err(io::Error::other("it is a symbolic link into .git")),
-        Err(_) => Err(io::Error::other(format!("it is a symbolic link out of {}", root.display()))),
-    }
 }
 
 fn read_value(path: &Path) -> io::Result<Vec<u8>> {
