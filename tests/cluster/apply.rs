@@ -87,7 +87,8 @@ async fn apply_of_ten_thousand_keys_takes_one_revision_or_none() {
     let meanwhile = |command: &str| {
         format!(
             "{{ kvorum apply d p/ --prune --yes -o json 2> err || echo $? > code; }} |
-             {{ read -r _; {command} > /dev/null; cat > report; }}; cat err; cat code 2> /dev/null || :"
+             {{ read -r first; {command} > /dev/null; echo \"$first\"; cat; }} > report
+             cat err; cat code 2> /dev/null || :"
         )
     };
     team.files("d", 10_000, 512, 'b');
@@ -195,7 +196,8 @@ async fn apply_reads_a_config_map_and_saved_exports_for_a_confined_user() {
     team.ok("mkdir -p m/..2027_01_08.1/sub; echo 1 > m/..2027_01_08.1/a; echo 2 > m/..2027_01_08.1/sub/b
              ln -s ..2027_01_08.1 m/..data; ln -s ..data/a ..data/sub m/
              kvorum put team/old x; kvorum role add r; kvorum role grant r readwrite team/ --prefix
-             kvorum user add ci --new-password of-ci; kvorum user grant ci r; kvorum auth enable --new-password of-root")
+             kvorum user add ci --new-password of-ci; kvorum user grant ci r; kvorum auth enable \
+                 --new-password of-root --allow-unauthenticated-peers")
         .await;
     let export = "\u{feff}[\r\n{\"key\":\"team/c\",\"flags\":7,\"value\":\"Mw==\"}\r\n]\r\n";
     let utf16: Vec<u8> = export.encode_utf16().flat_map(u16::to_le_bytes).collect();
