@@ -1,5 +1,8 @@
 //! Measures the structure of JSON text without parsing it, and without allocating.
 
+/// The number of bytes that are skipped at once in a string with escaped quotes.
+const BLOCK_BYTES: usize = 32;
+
 /// The structure of JSON text, which may be malformed, and may arrive in pieces.
 #[derive(Debug, Default)]
 pub struct Outline {
@@ -69,33 +72,56 @@ impl Outline {
         self.arrays & 1 == 1
     }
 
-    /// Continues a string that has `length` bytes so far, up to its end or its next escape. Returns the rest of `piece`.
+    /// Continues a string that has `length` bytes so far. Returns what follows it in `piece`, which is not empty.
     fn skip_string<'a>(&mut self, piece: &'a [u8], length: usize) -> &'a [u8] {
-        let plain = if std::mem::take(&mut self.after_backslash) {
-            1
-        } else {
-            memchr::memchr2(b'"', b'\\', piece).unwrap_or(piece.len())
-        };
-        let (_, rest) = piece.split_at(plain);
-        let length = length + plain;
+        // The first byte may complete an escape of the previous piece.
+        let (escaped, text) = piece.split_at(usize::from(self.after_backslash));
+        let (content, rest) = text.split_at(closing_quote(text).unwrap_or(text.len()));
+
+        let length = length + escaped.len() + content.len();
         if self.open > 0 && !self.is_in_array() && !self.after_colon {
             self.longest_name = self.longest_name.max(length);
         }
 
-        match rest {
-            [b'"', rest @ ..] => {
-                self.string = None;
-                rest
-            }
-            [b'\\', rest @ ..] => {
-                self.string = Some(length + 1);
-                self.after_backslash = true;
-                rest
-            }
-            _ => {
-                self.string = Some(length);
-                rest
-            }
+        self.after_backslash = ends_in_escape(content);
+        self.string = rest.is_empty().then_some(length);
+        rest.get(1..).unwrap_or_default()
+    }
+}
+
+/// Finds the first quote that is not escaped. `text` must not begin inside an escape.
+fn closing_quote(text: &[u8]) -> Option<usize> {
+    let mut from = 0;
+    loop {
+        let quote = from + memchr::memchr(b'"', text.get(from..)?)?;
+        if !ends_in_escape(text.get(..quote)?) {
+            return Some(quote);
+        }
+
+        // A value that is itself JSON has a quote every few bytes, and a search for each would cost more than parsing.
+        from = quote + 1;
+        while let Some(block) = text.get(from - 2..)?.first_chunk()
+            && !may_close_string(block)
+        {
+            from += BLOCK_BYTES;
         }
     }
+}
+
+/// Returns whether the last byte of `text` escapes the next one.
+fn ends_in_escape(text: &[u8]) -> bool {
+    text.iter().rev().take_while(|byte| **byte == b'\\').count() % 2 == 1
+}
+
+/// Returns whether a quote after the first two bytes follows anything but a single backslash.
+fn may_close_string(block: &[u8; 2 + BLOCK_BYTES]) -> bool {
+    let [_, from_second @ ..] = block;
+    let [_, from_third @ ..] = from_second;
+
+    // Without branches, the compiler tests many bytes with each instruction.
+    let mut found = 0;
+    for ((&first, &second), &third) in block.iter().zip(from_second).zip(from_third) {
+        found |= u8::from(third == b'"') & (u8::from(second != b'\\') | u8::from(first == b'\\'));
+    }
+    found != 0
 }

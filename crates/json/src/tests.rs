@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use proptest::prelude::*;
 use serde::Deserialize;
 
 use super::*;
@@ -81,4 +82,38 @@ fn outline_ignores_string_contents_for_any_pieces() {
     }
     assert_eq!(Outline::of(&b"[".repeat(100_000)).depth, 100_000);
     assert_eq!(Outline::of(b"]}]{").depth, 1);
+}
+
+/// Returns the number of containers and the longest name in an object whose one field has the JSON string `name`.
+fn measure_name(name: &str, piece_bytes: usize) -> (usize, usize) {
+    let json = format!(r#"{{"{name}":["{}",{{}}]}}"#, r#"\"{"#.repeat(40));
+    let mut outline = Outline::default();
+    for piece in json.as_bytes().chunks(piece_bytes) {
+        outline.feed(piece);
+    }
+    (outline.containers, outline.longest_name)
+}
+
+#[test]
+fn outline_finds_end_of_string_at_any_distance_from_escaped_quote() {
+    for distance in 0..100 {
+        for end in ["", r"\\", r"\\\\", r#"\""#, r#"\\\""#, r#"\"\\"#] {
+            let name = format!(r#"\"{}{end}"#, "[".repeat(distance));
+            for piece_bytes in [1, 2, 3, 37, usize::MAX] {
+                assert_eq!(measure_name(&name, piece_bytes), (3, name.len()), "{name} by {piece_bytes}");
+            }
+        }
+    }
+}
+
+proptest! {
+    #[test]
+    fn outline_ends_string_where_serde_json_does(
+        text in r#"(["{a\n]{0,60}\\{0,3}){0,8}"#,
+        piece_bytes in 1..500_usize,
+    ) {
+        let quoted = serde_json::to_string(&text).unwrap();
+        let name = quoted.strip_prefix('"').unwrap().strip_suffix('"').unwrap();
+        prop_assert_eq!(measure_name(name, piece_bytes), (3, name.len()));
+    }
 }
