@@ -71,6 +71,15 @@ fn error_is_short_wherever_a_long_string_stands() {
 }
 
 #[test]
+fn name_limit_is_exact_with_and_without_outline() {
+    for (length, is_valid) in [(MAX_NAME_BYTES, true), (MAX_NAME_BYTES + 1, false)] {
+        let json = format!(r#"{{"{}":1}}"#, "x".repeat(length)).into_bytes();
+        assert_eq!(from_slice::<BTreeMap<String, u8>>(&json).is_ok(), is_valid);
+        assert_eq!(from_outlined::<BTreeMap<String, u8>>(&json, &Outline::of(&json)).is_ok(), is_valid);
+    }
+}
+
+#[test]
 fn outline_ignores_string_contents_for_any_pieces() {
     let json = br#"{"a{":["\"{[\\",{},{"name":{"b":"a longer value"}}],"c":[[]]}"#;
     for size in 1..=json.len() {

@@ -352,7 +352,7 @@ impl HttpRequestContext {
         max_bytes: usize,
     ) -> Result<T, HttpError> {
         let body = self.json_body(permit, max_bytes).await?;
-        offload(body.len(), move || read_json(&body, expected)).await
+        offload(body.len(), move || read_json(&body, &Outline::of(&body), expected)).await
     }
 
     /// Like [`Self::json`], for a body of values in many small objects. Unless `check` rejects its outline, reserves
@@ -368,7 +368,7 @@ impl HttpRequestContext {
         let outline = Outline::of(&body);
         check(&self.caller, &outline)?;
         self.reserve(permit, outline.containers.saturating_mul(object_bytes))?;
-        offload(body.len(), move || read_json(&body, expected)).await
+        offload(body.len(), move || read_json(&body, &outline, expected)).await
     }
 
     async fn json_body(&mut self, permit: &mut RequestPermit, max_bytes: usize) -> Result<Bytes, HttpError> {
@@ -510,10 +510,10 @@ fn parse_timeout(given: &header::HeaderValue) -> Result<Duration, HttpError> {
     millis.map(Duration::from_millis).ok_or_else(invalid)
 }
 
-fn read_json<T: DeserializeOwned>(body: &[u8], expected: &str) -> Result<T, HttpError> {
+fn read_json<T: DeserializeOwned>(body: &[u8], outline: &Outline, expected: &str) -> Result<T, HttpError> {
     // `curl -d @FILE` sends the file's byte order mark, which RFC 8259 lets a parser ignore.
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
-    kvorum_json::from_slice(body).map_err(|error| {
+    kvorum_json::from_outlined(body, outline).map_err(|error| {
         let path = json_path::locate::<T>(body, &error).map_or_default(|path| format!("{path}: "));
         let error: String = error.to_string().chars().take(256).collect();
         HttpError::invalid(format!("the body must be JSON such as {expected}: {path}{error}"))
