@@ -177,21 +177,34 @@ impl MeteredJson {
     pub(in crate::network) fn serialize(&mut self, value: &impl Serialize) -> serde_json::Result<()> {
         serde_json::to_writer(self, value)
     }
+
+    /// Extends the reservation to at least `length` bytes.
+    #[cold]
+    fn reserve(&mut self, length: usize) -> io::Result<()> {
+        let more = (length - self.reserved).next_multiple_of(UNCOUNTED_RESPONSE_BYTES);
+        if !self.permit.reservation.grow(more) {
+            self.denied = more;
+            return Err(io::ErrorKind::QuotaExceeded.into());
+        }
+        self.reserved += more;
+        Ok(())
+    }
 }
 
 impl io::Write for MeteredJson {
-    fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
+    // `serde_json` calls this for every escape, and for the few bytes between two.
+    #[inline]
+    fn write_all(&mut self, buf: &[u8]) -> io::Result<()> {
         let length = self.bytes.len() + buf.len();
         if length > UNCOUNTED_RESPONSE_BYTES.max(self.reserved) {
-            let more = (length - self.reserved).next_multiple_of(UNCOUNTED_RESPONSE_BYTES);
-            if !self.permit.reservation.grow(more) {
-                self.denied = more;
-                return Err(io::ErrorKind::QuotaExceeded.into());
-            }
-            self.reserved += more;
+            self.reserve(length)?;
         }
         self.bytes.extend_from_slice(buf);
-        Ok(buf.len())
+        Ok(())
+    }
+
+    fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
+        self.write_all(buf).map(|()| buf.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
