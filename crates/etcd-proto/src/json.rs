@@ -6,17 +6,18 @@
 
 use std::fmt;
 use std::marker::PhantomData;
+use std::sync::LazyLock;
 
-use pbjson::private::base64::Engine as _;
-use pbjson::private::base64::alphabet;
-use pbjson::private::base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use base64::Engine as _;
+use base64::engine::{DecodePaddingMode, GeneralPurposeConfig, Simd};
 use serde::de::{Deserialize, Deserializer, Error, Visitor};
 
 const LENIENT: GeneralPurposeConfig = GeneralPurposeConfig::new()
     .with_decode_padding_mode(DecodePaddingMode::Indifferent)
     .with_decode_allow_trailing_bits(true);
-const STANDARD: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, LENIENT);
-const URL_SAFE: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, LENIENT);
+/// Also encodes the responses, with padding.
+pub(crate) static STANDARD: LazyLock<Simd> = LazyLock::new(|| Simd::standard(LENIENT));
+static URL_SAFE: LazyLock<Simd> = LazyLock::new(|| Simd::url_safe(LENIENT));
 
 /// Limit on integers written as floats. Parsing a larger one could round it to a neighbouring integer, such
 /// as another lease's ID.
@@ -113,6 +114,36 @@ impl<T: TryFrom<i128>> Visitor<'_> for IntegerVisitor<T> {
             (Ok(integer), _) => self.visit_i128(integer),
             (Err(_), Ok(float)) => self.visit_f64(float),
             (Err(_), Err(_)) => Err(E::custom(NOT_AN_INTEGER)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base64::alphabet;
+    use base64::engine::GeneralPurpose;
+
+    use super::*;
+
+    #[test]
+    fn base64_equals_scalar_engine_for_any_length_and_invalid_byte() {
+        let bytes: Vec<u8> = (0..=u8::MAX).map(|byte| byte.wrapping_mul(167)).collect();
+        for (engine, symbols) in [(&*STANDARD, alphabet::STANDARD), (&*URL_SAFE, alphabet::URL_SAFE)] {
+            let scalar = GeneralPurpose::new(&symbols, LENIENT);
+            for length in 0..=bytes.len() {
+                let (part, _) = bytes.split_at(length);
+                assert_eq!(engine.encode(part), scalar.encode(part));
+                assert_eq!(engine.decode(scalar.encode(part)).unwrap(), part);
+            }
+
+            let valid = scalar.encode(bytes.split_at(70).0).into_bytes();
+            for position in 0..valid.len() {
+                for byte in 0..=u8::MAX {
+                    let mut text = valid.clone();
+                    *text.get_mut(position).unwrap() = byte;
+                    assert_eq!(engine.decode(&text), scalar.decode(&text), "{byte} at {position}");
+                }
+            }
         }
     }
 }

@@ -9,10 +9,11 @@
 
 use std::io::Write as _;
 
-use pbjson::private::base64::Engine as _;
-use pbjson::private::base64::engine::general_purpose::STANDARD;
+use base64::Engine as _;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use thiserror::Error;
+
+use crate::json::STANDARD;
 
 /// Maximum bytes of a field's tag and of the varint that follows it.
 const MAX_FIELD_HEADER_BYTES: usize = 20;
