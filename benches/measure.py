@@ -74,7 +74,7 @@ def wait_for(node: Node, path: str) -> None:
     node.until(f"{path} succeeds", lambda: node.answers(path))
 
 
-def program(path: str) -> Path:
+def program(path: str | Path) -> Path:
     """Checks an argument that names an executable, and makes it absolute."""
     if not (os.path.isfile(path) and os.access(path, os.X_OK)):
         sys.exit(f"{path} is not an executable file")
