@@ -53,6 +53,7 @@ mod gaps;
 mod history;
 mod large_revision;
 mod large_values;
+mod last_keys;
 mod lease;
 mod lease_limit;
 mod list_changes;

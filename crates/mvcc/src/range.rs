@@ -12,6 +12,7 @@ use kvorum_core::memory_budget::{Reservation, ResponseReservation, UNCOUNTED_RES
 use kvorum_core::mutants::Mutant;
 
 use crate::large_values::{Entries, read_value};
+use crate::last_keys::{self, LastKeys};
 use crate::schema::{RecordCodec as _, StoredValue, corrupt_record};
 use crate::view::{Bounds, ScanValues, View};
 use crate::{KeyValue, ReadError, Record, ScanBudget, Store};
@@ -72,6 +73,12 @@ pub(super) trait Source {
         })?;
         Ok(count)
     }
+
+    /// Returns the end of the range of `request`, if the rest need not be read. A write session reads all of it, because what
+    /// a command visits and buffers decides whether it is rejected (I3).
+    fn last_keys(&self, _: &RangeRequest, _: &ScanBudget<'_>) -> Result<Option<LastKeys>, ReadError> {
+        Ok(None)
+    }
 }
 
 impl Source for View<'_> {
@@ -109,6 +116,14 @@ impl Source for View<'_> {
             return Ok(0);
         }
         View::count(self, &Bounds::from_range(keys, true), at.unwrap_or(self.head.revision), scan_budget)
+    }
+
+    fn last_keys(
+        &self,
+        request: &RangeRequest,
+        scan_budget: &ScanBudget<'_>,
+    ) -> Result<Option<LastKeys>, ReadError> {
+        last_keys::narrow(self, request, scan_budget)
     }
 }
 
@@ -237,10 +252,12 @@ pub(super) fn read_range(
         return Ok(result);
     }
 
+    let last = source.last_keys(request, scan_budget)?;
+    let keys = last.as_ref().map_or(&request.keys, |last| &last.keys);
     let mut collector = RangeCollector::new(request, response_budget);
     // The rest of the range, whose keys only need to be counted.
     let mut rest = None;
-    source.walk(&request.keys, request.at, false, scan_budget, &mut |found| {
+    source.walk(keys, request.at, false, scan_budget, &mut |found| {
         result.count += 1;
         if request.revisions.matches(found.header.create_revision, found.header.mod_revision) {
             collector.take(found)?;
@@ -254,7 +271,9 @@ pub(super) fn read_range(
     (result.items, result.more, result.truncated) = collector.finish();
 
     // The count includes the keys beyond the limit.
-    if let Some(rest) = rest
+    if let Some(last) = last {
+        result.count = last.whole_count;
+    } else if let Some(rest) = rest
         && !result.truncated
     {
         result.count += source.count(&rest, request.at, scan_budget)?;

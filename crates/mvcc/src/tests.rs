@@ -20,6 +20,7 @@ mod disk_usage;
 mod dump;
 mod example;
 mod large_deletes;
+mod last_keys;
 mod memory;
 mod model;
 mod range_tail;
