@@ -3,9 +3,9 @@
 //! The file is streamed from one consistent dump: the records at the compacted revision, the changes since, and the
 //! leases. Its first pages say how long it is, so the dump is read twice: to count pages, and to send them.
 //!
-//! Only the sort of the versions may use the disk. Its file is compressed, and unlinked so that nothing is left behind if
-//! the node exits or the client disconnects. It must never take the disk reserve, which would stop writes (I14). Neither
-//! must the files that the dump pins while the client reads.
+//! Only the sort of the versions may use the disk. Its file is unlinked, so that nothing is left behind if the node exits or
+//! the client disconnects. It must never take the disk reserve, which would stop writes (I14). Neither must the files that
+//! the dump pins while the client reads.
 
 mod leases;
 
@@ -35,6 +35,10 @@ use crate::store::{DiskSpace, MAX_PINNED_TIME};
 
 /// Maximum bytes of keys and values sorted in memory.
 const SORT_BUFFER_BYTES: usize = 16 << 20;
+/// Compression would take a quarter of an export's CPU time, so the sort file starts without it: for this fraction (1/N) of
+/// the spare disk space, up to a maximum that bounds the additional disk writes.
+const UNCOMPRESSED_DIVISOR: u64 = 16;
+const MAX_UNCOMPRESSED_BYTES: u64 = 1 << 30;
 /// Number of chunks that are written ahead of the client.
 const BUFFERED_CHUNKS: usize = 4;
 
@@ -218,7 +222,9 @@ fn spawn_writer(backups: &Backups, guards: impl Send + 'static) -> EtcdSnapshot 
         let dump = store.dump()?;
         let info = snapshot_info(&dump, node.state_machine.applied_log_id(), members);
 
-        let mut sorter = Sorter::new(file, SORT_BUFFER_BYTES);
+        let uncompressed_bytes =
+            (node.space.surplus_bytes() / UNCOMPRESSED_DIVISOR).min(MAX_UNCOMPRESSED_BYTES);
+        let mut sorter = Sorter::new(file, SORT_BUFFER_BYTES).uncompressed_up_to(uncompressed_bytes);
         sort_versions(&dump, &mut sorter, |written, next| has_room(&node.space, written, next), &sender)?;
         file_bytes.store(sorter.file_bytes(), Ordering::Relaxed);
         stream(&dump, info, &mut sorter, &sender)

@@ -1,7 +1,10 @@
 //! External merge sort of versions by revision.
 //!
-//! Items are buffered up to a limit, sorted, and appended to a file as a run of compressed blocks. At the end all runs are
+//! Items are buffered up to a limit, sorted, and appended to a file as a run of blocks. At the end all runs are
 //! merged, with only one block of each in memory. The last run is never written, so a small input needs no disk space.
+//!
+//! A block is stored as two lengths, of its Zstandard frame and of its items, and then the frame. One that is not compressed
+//! has a frame length of zero, and then the items.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -31,13 +34,29 @@ pub struct Sorter {
     buffer: Vec<DumpedVersion>,
     buffer_bytes: usize,
     max_bytes: usize,
+    /// The file size up to which blocks are not compressed.
+    max_uncompressed_bytes: u64,
 }
 
 impl Sorter {
     /// Creates a sorter that buffers about `max_bytes` in memory and spills the rest to `file`, which must be
     /// empty. The merge needs another 32 KiB for each time that it spills.
     pub fn new(file: File, max_bytes: usize) -> Self {
-        Self { file, end: 0, runs: Vec::new(), buffer: Vec::new(), buffer_bytes: 0, max_bytes }
+        Self {
+            file,
+            end: 0,
+            runs: Vec::new(),
+            buffer: Vec::new(),
+            buffer_bytes: 0,
+            max_bytes,
+            max_uncompressed_bytes: 0,
+        }
+    }
+
+    /// Leaves up to `bytes` at the start of the file uncompressed, which trades disk space for CPU time.
+    #[must_use]
+    pub fn uncompressed_up_to(self, bytes: u64) -> Self {
+        Self { max_uncompressed_bytes: bytes, ..self }
     }
 
     /// Adds an item.
@@ -77,9 +96,13 @@ impl Sorter {
         while let Some(item) = items.next() {
             encode_item(&item, &mut block);
             if block.len() >= BLOCK_BYTES || items.peek().is_none() {
-                let compressed = compress_block(&mut compressor, &block)?;
-                self.file.write_all_at(&compressed, self.end)?;
-                self.end += compressed.len() as u64;
+                let stored = if self.end + block.len() as u64 <= self.max_uncompressed_bytes {
+                    [&length_field(&[])[..], &length_field(&block), &block].concat()
+                } else {
+                    compress_block(&mut compressor, &block)?
+                };
+                self.file.write_all_at(&stored, self.end)?;
+                self.end += stored.len() as u64;
                 block.clear();
             }
         }
@@ -138,7 +161,7 @@ fn encode_item(DumpedVersion { revision, key, stored }: &DumpedVersion, block: &
     }
 }
 
-/// Returns `block` as it is stored: its compressed and its uncompressed length, and then a Zstandard frame.
+/// Returns `block` as it is stored if it is compressed.
 fn compress_block(compressor: &mut Compressor<'_>, block: &[u8]) -> io::Result<Vec<u8>> {
     let frame = compressor.compress(block)?;
     Ok([&length_field(&frame)[..], &length_field(block), &frame].concat())
@@ -174,9 +197,11 @@ impl RunReader<'_> {
         self.read(lengths.as_flattened_mut())?;
         let [frame_bytes, block_bytes] = lengths.map(|length| u32::from_le_bytes(length) as usize);
 
-        let mut frame = vec![0; frame_bytes];
-        self.read(&mut frame)?;
-        self.block = decompressor.decompress(&frame, block_bytes)?.into();
+        let is_compressed = frame_bytes > 0;
+        let mut stored = vec![0; if is_compressed { frame_bytes } else { block_bytes }];
+        self.read(&mut stored)?;
+        let block = if is_compressed { decompressor.decompress(&stored, block_bytes)? } else { stored };
+        self.block = block.into();
         Ok(())
     }
 
@@ -212,8 +237,10 @@ mod tests {
         fn output_is_sorted_and_memory_is_bounded_for_any_buffer_size(
             items in vec((1..20_i64, vec(any::<u8>(), 1..9), 0..300_usize), 0..60),
             max_bytes in 1..4_000_usize,
+            uncompressed_bytes in 0..10_000_u64,
         ) {
-            let (mut sorter, mut expected) = (Sorter::new(tempfile::tempfile().unwrap(), max_bytes), Vec::new());
+            let mut sorter = Sorter::new(tempfile::tempfile().unwrap(), max_bytes).uncompressed_up_to(uncompressed_bytes);
+            let mut expected = Vec::new();
             for (revision, key, size) in items {
                 let item = DumpedVersion { revision, key: key.into(), stored: vec![7; size].into() };
                 sorter.push(item.clone()).unwrap();
@@ -229,14 +256,18 @@ mod tests {
     }
 
     #[test]
-    fn runs_of_several_blocks_are_compressed() {
-        let mut sorter = Sorter::new(tempfile::tempfile().unwrap(), 8 * BLOCK_BYTES);
-        let item = |revision| DumpedVersion { revision, key: "key".into(), stored: vec![7; 500].into() };
-        for revision in (0..5_000).rev() {
-            sorter.push(item(revision)).unwrap();
+    fn runs_of_several_blocks_are_compressed_beyond_the_allowance() {
+        for allowance in [0, 1_000_000] {
+            let mut sorter =
+                Sorter::new(tempfile::tempfile().unwrap(), 8 * BLOCK_BYTES).uncompressed_up_to(allowance);
+            let item = |revision| DumpedVersion { revision, key: "key".into(), stored: vec![7; 500].into() };
+            for revision in (0..5_000).rev() {
+                sorter.push(item(revision)).unwrap();
+            }
+            let expected = allowance / 2 + 1..allowance + 5_000 * 500 / 10;
+            assert!(expected.contains(&sorter.file_bytes()), "{}", sorter.file_bytes());
+            let mut next = sorter.merge().unwrap();
+            assert!(std::iter::from_fn(|| next().unwrap()).eq((0..5_000).map(item)));
         }
-        assert!((1..5_000 * 500 / 10).contains(&sorter.file_bytes()), "{}", sorter.file_bytes());
-        let mut next = sorter.merge().unwrap();
-        assert!(std::iter::from_fn(|| next().unwrap()).eq((0..5_000).map(item)));
     }
 }
