@@ -214,6 +214,7 @@ impl Dump<'_> {
         let (header, stored) = Record::decode(&version.stored).map_err(corrupt_record)?;
         let value = match (stored, large_values) {
             (StoredValue::Separate(length), LargeValues::Zeroed) => vec![0; length].into(),
+            (StoredValue::Inline(value), _) => version.stored.slice_ref(value),
             (stored, _) => read_value(&self.view, &version.key, &header, stored)?,
         };
         Ok(Record { value, ..header })
