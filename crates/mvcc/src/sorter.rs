@@ -8,6 +8,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
+use std::collections::binary_heap::PeekMut;
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::ops::Range;
@@ -138,8 +139,13 @@ impl Sorter {
             heads.extend(next_head(index)?);
         }
         Ok(move || {
-            let Some(Reverse((item, index))) = heads.pop() else { return Ok(None) };
-            heads.extend(next_head(index)?);
+            let Some(mut first) = heads.peek_mut() else { return Ok(None) };
+            let Reverse((_, index)) = *first;
+            // A run often has the next item too, which then stays on top.
+            let Reverse((item, _)) = match next_head(index)? {
+                Some(next) => std::mem::replace(&mut *first, next),
+                None => PeekMut::pop(first),
+            };
             Ok(Some(item))
         })
     }
