@@ -14,8 +14,6 @@
 //! Historical reads pay for the saving with a few more lookups, and memory does not grow with the number of
 //! keys.
 
-use std::collections::HashMap;
-
 use kvorum_core::error::StorageError;
 
 use crate::engine::Scan;
@@ -29,6 +27,8 @@ use crate::{Change, ChangeKind, Record};
 const STRIDE: i64 = 8;
 /// Maximum number of changes in one revision that are searched for a key's change.
 const MAX_UNINDEXED_SUB: u32 = 8;
+/// Maximum number of keys that are looked up together. Each pins a block until the batch has been read.
+const LOOKUP_BATCH_KEYS: usize = 64;
 
 /// Returns whether the change at sub revision `sub` is indexed by key.
 pub(super) fn is_indexed(kind: ChangeKind, sub: u32, replaced: &Record) -> bool {
@@ -171,9 +171,20 @@ pub(super) fn stored_at(
     key: &[u8],
     at: i64,
 ) -> Result<Option<Vec<u8>>, StorageError> {
+    let newest = entries.entry(CURRENT, key)?;
+    stored_from(entries, key, at, newest.as_deref())
+}
+
+/// Like [`stored_at`], given the key's `newest` encoded record.
+fn stored_from(
+    entries: &(impl Entries + ?Sized),
+    key: &[u8],
+    at: i64,
+    newest: Option<&[u8]>,
+) -> Result<Option<Vec<u8>>, StorageError> {
     let mut later = None;
-    if let Some(newest) = entries.entry(CURRENT, key)? {
-        let (record, _) = Record::decode(&newest).map_err(corrupt_record)?;
+    if let Some(newest) = newest {
+        let (record, _) = Record::decode(newest).map_err(corrupt_record)?;
         if record.mod_revision <= at {
             return Ok(Some(newest.to_vec()));
         }
@@ -195,15 +206,13 @@ pub(super) fn record_at(
 /// A run of consecutive changes, each with the record that it replaced.
 #[derive(Default)]
 pub(super) struct ChangeRun {
-    changes: Vec<Change>,
-    /// For each change, the key's previous encoded record.
-    replaced: Vec<Option<Vec<u8>>>,
+    changes: Vec<ChangeRecords>,
 }
 
 impl ChangeRun {
     pub(super) fn push(&mut self, change: Change, stored: &StoredChange<'_>) {
-        self.changes.push(change);
-        self.replaced.push(stored.replaced.map(<[u8]>::to_vec));
+        let replaced = stored.replaced.map(<[u8]>::to_vec);
+        self.changes.push(ChangeRecords { change, replaced, written: None });
     }
 
     pub(super) fn len(&self) -> usize {
@@ -212,32 +221,52 @@ impl ChangeRun {
 
     /// Removes the changes of `revision`, which are the last.
     pub(super) fn remove_last(&mut self, revision: i64) {
-        let kept = self.changes.partition_point(|change| change.main < revision);
+        let kept = self.changes.partition_point(|records| records.change.main < revision);
         self.changes.truncate(kept);
-        self.replaced.truncate(kept);
     }
 
-    /// Returns the changes in order, each with the records that it and the key's next change replaced.
-    pub(super) fn into_records(self) -> impl Iterator<Item = ChangeRecords> {
-        let Self { changes, replaced } = self;
-        let mut later = HashMap::new();
-        let mut next: Vec<_> =
-            changes.iter().enumerate().rev().map(|(n, change)| later.insert(change.key.clone(), n)).collect();
-        next.reverse();
-        let written: Vec<_> = next.into_iter().map(|next| replaced.get(next?)?.clone()).collect();
-        changes.into_iter().zip(replaced).zip(written).map(|((change, replaced), written)| ChangeRecords {
-            change,
-            replaced,
-            written,
-        })
+    /// Returns the changes in order, each also with the record that it wrote. Loads no large value.
+    pub(super) fn into_records(mut self, entries: &impl Entries) -> Result<Vec<ChangeRecords>, StorageError> {
+        // A stable sort keeps the changes of each key in order.
+        let mut by_key: Vec<_> = self.changes.iter_mut().collect();
+        by_key.sort_by(|a, b| a.change.key.cmp(&b.change.key));
+
+        // A put wrote the record that the key's next change replaced.
+        let mut unresolved = Vec::new();
+        let mut by_key = by_key.into_iter().peekable();
+        while let Some(records) = by_key.next() {
+            if records.change.kind == ChangeKind::Delete {
+                continue;
+            }
+            if let Some(next) = by_key.peek()
+                && next.change.key == records.change.key
+            {
+                records.written.clone_from(&next.replaced);
+            }
+            if records.written.is_none() {
+                unresolved.push(records);
+            }
+        }
+
+        // If that change is not in the run, the search starts at the key's newest record.
+        for batch in unresolved.chunks_mut(LOOKUP_BATCH_KEYS) {
+            let keys: Vec<&[u8]> = batch.iter().map(|records| &*records.change.key).collect();
+            let found = entries.sorted_entries(CURRENT, &keys)?;
+            for (records, newest) in batch.iter_mut().zip(found) {
+                records.written =
+                    stored_from(entries, &records.change.key, records.change.main, newest.as_deref())?;
+            }
+        }
+        Ok(self.changes)
     }
 }
 
 /// A change with access to the key's records before and after it.
 pub(super) struct ChangeRecords {
     pub(super) change: Change,
+    /// The encoded record that it replaced.
     replaced: Option<Vec<u8>>,
-    /// The encoded record that it wrote, if a later change in the same run replaced it.
+    /// The encoded record that it wrote.
     written: Option<Vec<u8>>,
 }
 
@@ -250,11 +279,7 @@ impl ChangeRecords {
 
     /// Returns the key's new record, or `None` for a deletion.
     pub(super) fn after(&self, entries: &(impl Entries + ?Sized)) -> Result<Option<Record>, StorageError> {
-        let Change { main, kind, key, .. } = &self.change;
-        match (kind, &self.written) {
-            (ChangeKind::Delete, _) => Ok(None),
-            (ChangeKind::Put, Some(stored)) => read_record(entries, key, stored).map(Some),
-            (ChangeKind::Put, None) => record_at(entries, key, *main),
-        }
+        let written = self.written.as_ref();
+        written.map(|stored| read_record(entries, &self.change.key, stored)).transpose()
     }
 }

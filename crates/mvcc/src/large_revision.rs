@@ -165,7 +165,7 @@ impl LargeRevision {
                 let previous = if with_previous { records.before(view)? } else { None };
                 Ok(Event { kind: records.change.kind, key: records.change.key, record, previous })
             };
-            run.into_records().map(event).collect()
+            run.into_records(view)?.into_iter().map(event).collect()
         })?;
 
         let events = Arc::new(RevisionEvents::new(self.revision, events));

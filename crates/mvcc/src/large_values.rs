@@ -23,6 +23,15 @@ pub(super) trait Entries {
     /// Returns the value of `key` in the column family `family`.
     fn entry(&self, family: &'static str, key: &[u8]) -> Result<Option<Pinned<'_>>, StorageError>;
 
+    /// Returns the values of `keys`, which must be in ascending order.
+    fn sorted_entries(
+        &self,
+        family: &'static str,
+        keys: &[&[u8]],
+    ) -> Result<Vec<Option<Pinned<'_>>>, StorageError> {
+        keys.iter().map(|key| self.entry(family, key)).collect()
+    }
+
     /// Opens a cursor over the column family `family`.
     fn cursor(&self, family: &'static str, scan: Scan) -> Cursor<'_>;
 }

@@ -18,6 +18,7 @@ mod cache_misses;
 mod count_cache;
 mod disk_usage;
 mod dump;
+mod event_lookups;
 mod example;
 mod large_deletes;
 mod last_keys;

@@ -286,7 +286,7 @@ impl<'a> View<'a> {
         // The scan cannot count the new values, so `max_bytes` is applied here, as they are loaded.
         let mut revisions: Vec<RevisionEvents> = Vec::new();
         let mut bytes = 0;
-        for records in run.into_records() {
+        for records in run.into_records(self)? {
             let revision = records.change.main;
             if records.change.is_bump() {
                 revisions.push(RevisionEvents::new(revision, Vec::new()));
@@ -692,6 +692,14 @@ impl<'a> View<'a> {
 impl Entries for View<'_> {
     fn entry(&self, family: &'static str, key: &[u8]) -> Result<Option<Pinned<'_>>, StorageError> {
         self.db.get(self.shared.family(family), key)
+    }
+
+    fn sorted_entries(
+        &self,
+        family: &'static str,
+        keys: &[&[u8]],
+    ) -> Result<Vec<Option<Pinned<'_>>>, StorageError> {
+        self.db.get_sorted(self.shared.family(family), keys)
     }
 
     fn cursor(&self, family: &'static str, scan: Scan) -> Cursor<'_> {

@@ -256,7 +256,7 @@ impl Db {
     /// Returns a consistent view of all column families as of the last batch. It retains overwritten data
     /// while it lives, so drop it soon.
     pub fn view(&self) -> DbView<'_> {
-        DbView { snapshot: self.inner.snapshot() }
+        DbView { db: &self.inner, snapshot: self.inner.snapshot() }
     }
 
     /// Applies the batch atomically. It becomes durable with a later synced write or flush.
@@ -505,17 +505,38 @@ pub fn is_stalled_by_error(db: &DB) -> bool {
 
 /// A consistent view of all column families of a [`Db`].
 pub struct DbView<'a> {
+    db: &'a DB,
     snapshot: Snapshot<'a>,
 }
 
 impl DbView<'_> {
     /// Returns the value of `key` in this view.
     pub fn get(&self, family: ColumnFamily<'_>, key: &[u8]) -> Result<Option<Pinned<'_>>, StorageError> {
-        let tier = if is_cache_only() { ReadTier::BlockCache } else { ReadTier::All };
         self.snapshot
-            .get_pinned_cf_opt(&family.0, key, reads_from(tier))
+            .get_pinned_cf_opt(&family.0, key, Self::read_options())
             .map(|found| found.map(Pinned))
             .map_err(|error| database_error("reading a key", &error))
+    }
+
+    /// Returns the values of `keys`, which must be in ascending order. They share the searches of filters and indexes.
+    pub fn get_sorted(
+        &self,
+        family: ColumnFamily<'_>,
+        keys: &[&[u8]],
+    ) -> Result<Vec<Option<Pinned<'_>>>, StorageError> {
+        debug_assert!(keys.is_sorted());
+        let mut options = Self::read_options();
+        options.set_snapshot(&self.snapshot);
+        self.db
+            .batched_multi_get_cf_opt(&family.0, keys, true, &options)
+            .into_iter()
+            .map(|result| result.map(|found| found.map(Pinned)))
+            .collect::<Result<_, _>>()
+            .map_err(|error| database_error("reading a key", &error))
+    }
+
+    fn read_options() -> ReadOptions {
+        reads_from(if is_cache_only() { ReadTier::BlockCache } else { ReadTier::All })
     }
 
     /// Returns a cursor over a column family in this view.

@@ -266,6 +266,20 @@ impl DB {
         Ok(lookup(content, cf, key.as_ref()))
     }
 
+    /// Returns the values of several keys.
+    pub fn batched_multi_get_cf_opt(
+        &self,
+        cf: &impl AsColumnFamilyRef,
+        keys: &[&[u8]],
+        _is_sorted: bool,
+        options: &ReadOptions,
+    ) -> Vec<Result<Option<DBPinnableSlice<'_>>, Error>> {
+        match options.snapshot.clone().unwrap_or_else(|| self.content()) {
+            Ok(content) => keys.iter().map(|key| Ok(lookup(&content, cf, key))).collect(),
+            Err(error) => keys.iter().map(|_| Err(error.clone())).collect(),
+        }
+    }
+
     /// Returns a copy of the value of a key.
     pub fn get_cf(
         &self,
@@ -444,7 +458,7 @@ fn lookup<'a>(content: &Content, cf: &impl AsColumnFamilyRef, key: &[u8]) -> Opt
 
 /// A point-in-time view of all column families.
 pub struct Snapshot<'a> {
-    content: Result<Content, Error>,
+    pub(crate) content: Result<Content, Error>,
     lifetime: PhantomData<&'a DB>,
 }
 

@@ -1,5 +1,8 @@
 //! Options. All are accepted, but only those that affect reads or crash recovery are stored.
 
+use crate::content::Content;
+use crate::{Error, Snapshot};
+
 /// Defines an options type with no-op setters, for tuning that the simulation does not model.
 macro_rules! noop_options {
     ($(#[$doc:meta])* $name:ident { $($setter:ident($($kind:ty),*);)* }) => {
@@ -250,11 +253,12 @@ pub struct ReadOptions {
     pub(crate) lower: Option<Vec<u8>>,
     pub(crate) upper: Option<Vec<u8>>,
     pub(crate) tier: ReadTier,
+    pub(crate) snapshot: Option<Result<Content, Error>>,
 }
 
 impl Default for ReadOptions {
     fn default() -> Self {
-        Self { lower: None, upper: None, tier: ReadTier::All }
+        Self { lower: None, upper: None, tier: ReadTier::All, snapshot: None }
     }
 }
 
@@ -274,6 +278,11 @@ impl ReadOptions {
 
     /// Has no effect in the simulation, whose iterators see no tombstones.
     pub fn set_max_skippable_internal_keys(&mut self, _max: u64) {}
+
+    /// Sets the snapshot of a batched read.
+    pub fn set_snapshot(&mut self, snapshot: &Snapshot<'_>) {
+        self.snapshot = Some(snapshot.content.clone());
+    }
 
     /// Sets which data the read may see.
     pub fn set_read_tier(&mut self, tier: ReadTier) {
