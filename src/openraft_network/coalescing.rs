@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use super::thrifty::Thrifty;
-use crate::TypeConfig;
+use crate::{TypeConfig, tasks};
 
 /// How long a commit waits for the next append.
 pub const MAX_COMMIT_DELAY: Duration = Duration::from_millis(5);
@@ -67,6 +67,10 @@ impl Coalescer {
     /// Records whether `follower` has watchers, and if so sends it what is deferred.
     pub(super) fn set_watched(&self, follower: NodeId, is_watched: bool) {
         self.update(follower, |it| it.is_unwatched = !is_watched);
+    }
+
+    fn has_readers(&self, follower: NodeId) -> bool {
+        self.followers.lock().get(&follower).is_none_or(Follower::has_readers)
     }
 
     fn update(&self, follower: NodeId, change: impl FnOnce(&mut Follower)) {
@@ -132,20 +136,24 @@ impl<S: Stream<Item = Append> + Unpin> Appends<S> {
             }
         }
 
-        if append.entries.is_empty() {
-            // The entries that follow from the commit can still share its socket write.
-            tokio::task::yield_now().await;
-        } else {
+        if !append.entries.is_empty() {
             let now = Instant::now();
             self.is_busy = self.last_entries_at.replace(now).is_some_and(|at| now - at <= MAX_BUSY_INTERVAL);
             self.coalescer.thrifty.record_sent(self.follower, &append);
+        } else if self.coalescer.has_readers(self.follower) {
+            // The entries that follow from the commit can still share its socket write.
+            tokio::task::yield_now().await;
+        } else {
+            // No reader waits for this commit, so the responses to its writes go first. The yield needs a task of
+            // its own, because Hyper polls a pending body again at once.
+            let _ = tasks::spawn(tokio::task::yield_now()).await;
         }
         Some(append)
     }
 
     /// Returns until when `append` may be deferred, or `None` if it must be sent now.
     fn deadline(&self, append: &Append, ready_at: Instant) -> Option<Instant> {
-        let may_wait = self.is_busy && !self.coalescer.followers.lock().get(&self.follower)?.has_readers();
+        let may_wait = self.is_busy && !self.coalescer.has_readers(self.follower);
         let deadline = if append.entries.is_empty() {
             may_wait.then(|| ready_at + MAX_COMMIT_DELAY)
         } else {
@@ -164,4 +172,34 @@ fn merge(append: &mut Append, mut next: Append) {
     );
     append.entries.append(&mut next.entries);
     append.leader_commit = next.leader_commit;
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt as _;
+
+    use super::*;
+    use crate::Vote;
+
+    #[tokio::test]
+    async fn commit_follows_the_ready_tasks_unless_the_follower_has_readers() {
+        for is_watched in [false, true] {
+            let coalescer = Coalescer::default();
+            let vote = Vote::new_committed(1, 1);
+            let commit = Append { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+            let mut appends = pin!(coalescer.coalesce(2, stream::iter([commit])));
+            coalescer.set_watched(2, is_watched);
+            let response = tokio::spawn(async {});
+
+            // Hyper polls twice in a row.
+            assert!(appends.next().now_or_never().is_none());
+            assert_eq!(appends.next().now_or_never().is_some(), is_watched);
+            if !is_watched {
+                assert!(appends.next().await.is_some());
+                assert!(response.is_finished());
+            }
+        }
+    }
 }
