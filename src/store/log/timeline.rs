@@ -11,6 +11,8 @@ use crate::admission::stages::CommitTimes;
 
 /// Number of advances that are remembered. On a fast disk they must still span the apply lag that flow control acts on.
 const MAX_MARKS: usize = 16_384;
+/// Number of marks at the end among which nearly every search ends.
+const RECENT_MARKS: usize = 4;
 /// Number of holds that are remembered: many more than the batches that can be in flight.
 const MAX_HOLDS: usize = 1_024;
 
@@ -39,8 +41,9 @@ impl Marks {
     /// Records that the index is `index` at time `at`. It may have moved back, if the log was truncated.
     pub(super) fn record(&self, index: u64, at: Instant) {
         let mut marks = self.0.lock();
-        let kept = marks.partition_point(|(reached, _)| *reached <= index);
-        marks.truncate(kept);
+        while marks.back().is_some_and(|(reached, _)| *reached > index) {
+            marks.pop_back();
+        }
         if marks.back().is_none_or(|(reached, _)| *reached < index) {
             if marks.len() == MAX_MARKS {
                 marks.pop_front();
@@ -55,7 +58,14 @@ impl Marks {
 
     fn reached(&self, index: u64) -> Option<Instant> {
         let marks = self.0.lock();
-        marks.get(marks.partition_point(|(reached, _)| *reached < index)).map(|(_, at)| *at)
+        let is_earlier = |(reached, _): &(u64, Instant)| *reached < index;
+
+        // Between lone writes the marks leave the CPU's cache, and each step of a binary search would miss it.
+        let position = match marks.iter().rev().take(RECENT_MARKS).position(is_earlier) {
+            Some(later) => marks.len() - later,
+            None => marks.partition_point(is_earlier),
+        };
+        marks.get(position).map(|(_, at)| *at)
     }
 }
 
@@ -125,6 +135,25 @@ mod tests {
         };
         assert_eq!([divide(4, 0), divide(6, 0), divide(4, 5)], [[1, 3, 6], [6, 0, 4], [0, 0, 5]]);
         assert_eq!([divide(8, 0), divide(9, 0)], [[8, 2, 0], [10, 0, 0]]);
+    }
+
+    #[test]
+    fn marks_give_the_first_time_at_or_above_each_index() {
+        let start = Instant::now();
+        let marks = Marks::default();
+        let mut plain = Vec::<(u64, Instant)>::new();
+        // The index stays, advances by one or more, and moves back by a few marks or by all of them.
+        for (step, index) in (0..).zip([3, 3, 4, 6, 7, 9, 12, 13, 8, 8, 10, 6, 1, 0, 2]) {
+            let at = start + Duration::from_secs(step);
+            marks.record(index, at);
+            plain.retain(|(reached, _)| *reached <= index);
+            plain.push((index, at));
+
+            for wanted in 0..15 {
+                let expected = plain.iter().find(|(reached, _)| *reached >= wanted).map(|(_, at)| *at);
+                assert_eq!(marks.reached(wanted), expected, "index {wanted} after step {step}");
+            }
+        }
     }
 
     #[test]
