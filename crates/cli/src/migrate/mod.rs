@@ -422,7 +422,10 @@ impl Run<'_> {
         io: &mut Io<'_>,
     ) -> Result<(), Failure> {
         let mut comparison = Comparison::new();
-        while let Some(page) = comparison.fetch_page(self.old, None).await? {
+        loop {
+            comparison.bound_page(replay.new).await?;
+            let Some(page) = comparison.fetch_page(self.old, None).await? else { return Ok(()) };
+
             // The replay may go past the page's revision, and its later leases must win.
             for kv in page.kvs() {
                 replay.leased.record(kv);
@@ -432,7 +435,6 @@ impl Run<'_> {
             comparison.check(page, replay.new).await?;
             io.detail(&format!("{} so far", pluralize(comparison.keys, "key")));
         }
-        Ok(())
     }
 
     /// Replays the old cluster's changes until the lag is small or stops shrinking, since that lag is what

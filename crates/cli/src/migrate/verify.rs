@@ -4,6 +4,9 @@
 //! and from the new cluster once it has reached that revision. So pages are at different revisions; changes
 //! in between are replayed key by key, and cannot make two equal ranges differ. Keys, values, versions,
 //! revisions and the count of remaining keys are compared. Leases are not, since they are migrated last.
+//!
+//! For each page, etcd counts all keys up to the end of the range, so the range ends at a key of the new cluster
+//! that is one page ahead. Any key is a correct end, because the next range starts there and the last has no end.
 
 use bytes::Bytes;
 use kvorum_etcd_proto::etcdserverpb as pb;
@@ -37,6 +40,8 @@ impl Page {
 pub(super) struct Comparison {
     /// The first key that has not been compared yet; `None` at the end.
     next: Option<Bytes>,
+    /// The end of the next page's range; `None` if it has no end.
+    end: Option<Bytes>,
     /// Number of keys in the next page.
     limit: i64,
     /// Number of keys compared so far.
@@ -45,7 +50,36 @@ pub(super) struct Comparison {
 
 impl Comparison {
     pub(super) fn new() -> Self {
-        Self { next: Some(first_key()), limit: FIRST_PAGE_KEYS, keys: 0 }
+        Self { next: Some(first_key()), end: None, limit: FIRST_PAGE_KEYS, keys: 0 }
+    }
+
+    /// Ends the next page's range where that page ends in the new cluster, which caches its counts.
+    ///
+    /// # Errors
+    /// A [`Failure`] if the new cluster cannot be read.
+    pub(super) async fn bound_page(&mut self, new: &Side) -> Result<(), Failure> {
+        while let Some(request) = self.end_request() {
+            match new.range(request).await {
+                Ok(keys) => {
+                    self.set_end(&keys);
+                    break;
+                }
+                Err(status) if self.is_too_large(&status) => {}
+                Err(status) => return Err(new.failure(&status)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the request for the keys of the next page and one more, or `None` at the end.
+    fn end_request(&self) -> Option<pb::RangeRequest> {
+        let page = self.request(None)?;
+        Some(pb::RangeRequest { range_end: unbounded_end(), limit: self.limit + 1, keys_only: true, ..page })
+    }
+
+    fn set_end(&mut self, keys: &pb::RangeResponse) {
+        // The copy frees the response.
+        self.end = keys.kvs.get(self.limit as usize).map(|kv| Bytes::copy_from_slice(&kv.key));
     }
 
     /// Reads the next page from the old cluster, at `revision` or the latest. Returns `None` at the end.
@@ -81,7 +115,7 @@ impl Comparison {
             Err(status) if self.is_too_large(&status) => return Ok(()),
             Err(status) => return Err(new.failure(&status)),
         };
-        if let Some(difference) = difference(&page.range, &in_new) {
+        if let Some(difference) = difference(&page.range, &in_new, self.end.as_deref()) {
             return Err(clusters_differ(page.revision, &difference));
         }
         self.advance(&page.range);
@@ -92,7 +126,7 @@ impl Comparison {
     fn request(&self, revision: Option<i64>) -> Option<pb::RangeRequest> {
         Some(pb::RangeRequest {
             key: self.next.clone()?,
-            range_end: unbounded_end(),
+            range_end: self.end.clone().unwrap_or_else(unbounded_end),
             limit: self.limit,
             // Revision 0 means the latest.
             revision: revision.unwrap_or_default(),
@@ -111,13 +145,17 @@ impl Comparison {
 
     /// Advances past a page that matched.
     fn advance(&mut self, page: &pb::RangeResponse) {
-        // The smallest key after the last one.
+        // Continue at the smallest key after the last one, or after the range if it is complete.
         let last = if page.more { page.kvs.last() } else { None };
-        self.next = last.map(|last| [&last.key[..], b"\0"].concat().into());
+        self.next = last.map(|last| [&last.key[..], b"\0"].concat().into()).or(self.end.take());
         self.keys += page.kvs.len() as u64;
 
+        // An empty page says nothing about the size of values.
+        if page.kvs.is_empty() {
+            return;
+        }
         let bytes: usize = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
-        let each = (bytes / page.kvs.len().max(1)).max(1);
+        let each = (bytes / page.kvs.len()).max(1);
         self.limit = i64::try_from(PAGE_BYTES / each).unwrap_or(MAX_PAGE_KEYS).clamp(1, MAX_PAGE_KEYS);
     }
 }
@@ -164,8 +202,8 @@ fn clusters_differ(revision: i64, difference: &str) -> Failure {
     Failure::new(Exit::ConditionFailed, MIGRATION, message).hint(RESTART_HINT)
 }
 
-/// Describes the first difference between two pages.
-fn difference(old: &pb::RangeResponse, new: &pb::RangeResponse) -> Option<String> {
+/// Describes the first difference between two pages of a range that stops at `end`.
+fn difference(old: &pb::RangeResponse, new: &pb::RangeResponse, end: Option<&[u8]>) -> Option<String> {
     let differs = |(old, new): &(&KeyValue, &KeyValue)| {
         let numbers = |kv: &KeyValue| (kv.create_revision, kv.mod_revision, kv.version);
         old.key != new.key || old.value != new.value || numbers(old) != numbers(new)
@@ -178,8 +216,9 @@ fn difference(old: &pb::RangeResponse, new: &pb::RangeResponse) -> Option<String
     }
     let counts_match = (old.count, old.more) == (new.count, new.more);
     (!counts_match).then(|| {
+        let before = end.map_or_default(|end| format!(" before {}", escape(end)));
         format!(
-            "the number of remaining keys is {} in the old one and {} in the new one",
+            "the number of remaining keys{before} is {} in the old one and {} in the new one",
             old.count, new.count
         )
     })
@@ -203,7 +242,7 @@ mod tests {
         let [a, b, c] = [item("a", 3), item("b", 4), item("c", 5)];
         let all = page(&[a.clone(), b.clone(), c.clone()], 3);
         let leased = KeyValue { lease: 7, ..b.clone() };
-        assert_eq!(difference(&all, &page(&[a.clone(), leased, c.clone()], 3)), None);
+        assert_eq!(difference(&all, &page(&[a.clone(), leased, c.clone()], 3), None), None);
         for (kvs, key) in [
             (vec![a.clone(), KeyValue { value: "w".into(), ..b.clone() }, c.clone()], "key b"),
             (vec![a.clone(), item("b", 5), c.clone()], "key b"),
@@ -214,12 +253,12 @@ mod tests {
             (vec![item("0", 3), a.clone(), b.clone(), c.clone()], "key 0"),
         ] {
             let other = page(&kvs, kvs.len() as i64);
-            for found in [difference(&all, &other), difference(&other, &all)] {
+            for found in [difference(&all, &other, None), difference(&other, &all, None)] {
                 assert!(found.as_ref().is_some_and(|found| found.ends_with(key)), "{key}: {found:?}");
             }
         }
         let more = page(&all.kvs, 4);
-        assert!(difference(&all, &more).unwrap().contains("3 in the old one and 4 in the new one"));
+        assert!(difference(&all, &more, None).unwrap().contains("3 in the old one and 4 in the new one"));
     }
 
     #[test]
@@ -231,5 +270,57 @@ mod tests {
         assert!((4..=8).contains(&comparison.limit), "{}", comparison.limit);
         comparison.advance(&page(&[item("c", 5)], 1));
         assert!(comparison.request(None).is_none() && comparison.limit == MAX_PAGE_KEYS);
+    }
+
+    /// Returns 10,000 keys, whose values make pages of about 100.
+    fn store() -> Vec<KeyValue> {
+        let value = Bytes::from(vec![0; PAGE_BYTES / 100]);
+        (0..10_000).map(|n| KeyValue { value: value.clone(), ..item(&format!("k{n:05}"), 3) }).collect()
+    }
+
+    fn read(store: &[KeyValue], request: &pb::RangeRequest) -> pb::RangeResponse {
+        let start = store.partition_point(|kv| kv.key < request.key);
+        let has_end = request.range_end != unbounded_end();
+        let range = &store[start..store.partition_point(|kv| !has_end || kv.key < request.range_end)];
+        page(&range[..range.len().min(request.limit as usize)], range.len() as i64)
+    }
+
+    /// Compares two stores, of which `new` holds the keys `stale` until the first page is replayed. Returns the
+    /// number of keys that `old` has counted, or the difference.
+    fn compare(old: &[KeyValue], new: &[KeyValue], stale: &[KeyValue]) -> Result<i64, String> {
+        let (mut comparison, mut counted, mut ahead) = (Comparison::new(), 0, stale);
+        while let Some(request) = comparison.end_request() {
+            comparison.set_end(&read(ahead, &request));
+            ahead = new;
+            let request = comparison.request(None).unwrap();
+            let in_old = read(old, &request);
+            counted += in_old.count;
+            if let Some(found) = difference(&in_old, &read(new, &request), comparison.end.as_deref()) {
+                return Err(found);
+            }
+            comparison.advance(&in_old);
+        }
+        assert_eq!(comparison.keys, old.len() as u64);
+        Ok(counted)
+    }
+
+    #[test]
+    fn old_cluster_counts_each_key_at_most_twice() {
+        let all = store();
+        assert_eq!(compare(&all, &all, &all), Ok(10_000));
+        for (keys, stale) in [(&all[..], &all[..0]), (&all[..], &all[9_000..]), (&all[5_000..], &all[..])] {
+            assert!(compare(keys, keys, stale).unwrap() <= 2 * keys.len() as i64);
+        }
+    }
+
+    #[test]
+    fn key_of_only_one_cluster_is_found_anywhere() {
+        let all = store();
+        for at in (0..250).chain([5_000, 9_998, 9_999]) {
+            let fewer = [&all[..at], &all[at + 1..]].concat();
+            assert!(compare(&all, &fewer, &fewer).is_err(), "{at}");
+            assert!(compare(&fewer, &all, &all).is_err(), "{at}");
+        }
+        assert!(compare(&all, &[], &[]).is_err() && compare(&[], &all, &all).is_err());
     }
 }
