@@ -22,7 +22,7 @@ use crate::failure::{Exit, Failure};
 use crate::history::ReusableOptions;
 use crate::lock::parse_wait;
 use crate::one_per_revision::{self, OnePerRevision, SplitKeys};
-use crate::output::{Io, Object, cell, escape, is_text, item_json};
+use crate::output::{Io, Object, as_text, cell, escape, item_json};
 use crate::prefix::hint_if_slash;
 use crate::scan;
 use crate::signals::StopSignals;
@@ -282,7 +282,7 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
 
 /// Prints exactly the bytes of `value`, except on a terminal: there, binary data is escaped and a newline follows.
 fn print_value(value: &[u8], io: &mut Io<'_>) -> Result<(), Failure> {
-    if io.out_is_terminal && !is_text(value) {
+    if io.out_is_terminal && as_text(value).is_none() {
         io.notice("warning: the value is binary, and is shown escaped; redirect it, or use --write-to");
         return io.line(&escape(value));
     }

@@ -15,7 +15,10 @@ use bytes::Bytes;
 use clap::builder::styling::{AnsiColor, Style};
 use comfy_table::{ContentArrangement, Table, presets};
 use kvorum_client::{Item, insert_bytes};
-pub(crate) use kvorum_units::{escape_controls, human_size, pluralize, shell_quote, shell_quote_path};
+use kvorum_units::first_chars;
+pub(crate) use kvorum_units::{
+    as_text, escape, escape_controls, human_size, pluralize, shell_quote, shell_quote_path,
+};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
@@ -369,23 +372,6 @@ pub(crate) fn last_argument(name: &str) -> String {
     format!("{separator}{}", shell_quote(name))
 }
 
-/// Escapes bytes for single-line output. Control characters, backslashes and invalid UTF-8 become `\t`, `\n`,
-/// `\r`, `\\` or `\xHH`; other text is unchanged.
-pub(crate) fn escape(bytes: &[u8]) -> String {
-    let mut out = String::with_capacity(bytes.len());
-    for chunk in bytes.utf8_chunks() {
-        out.push_str(&escape_controls(&chunk.valid().replace('\\', r"\\")));
-        hex(&mut out, chunk.invalid());
-    }
-    out
-}
-
-/// Returns whether `value` is UTF-8 without control characters other than white space.
-pub(crate) fn is_text(value: &[u8]) -> bool {
-    str::from_utf8(value)
-        .is_ok_and(|text| !text.chars().any(|c| c.is_control() && !matches!(c, '\t' | '\n' | '\r')))
-}
-
 /// Maximum characters of a value in a table, whose columns are as wide as their longest cell.
 const MAX_CELL_CHARS: usize = 80;
 
@@ -393,15 +379,11 @@ const MAX_CELL_CHARS: usize = 80;
 pub(crate) fn cell(value: &[u8]) -> String {
     // A character takes at most 4 bytes, so this prefix is enough to detect an overlong value.
     let escaped = escape(value.get(..=4 * MAX_CELL_CHARS).unwrap_or(value));
-    if escaped.chars().nth(MAX_CELL_CHARS).is_none() {
+    let head = first_chars(&escaped, MAX_CELL_CHARS);
+    if head.len() == escaped.len() {
         return escaped;
     }
-    let head: String = escaped.chars().take(MAX_CELL_CHARS).collect();
     format!("{head}… ({})", human_size(value.len() as u64))
-}
-
-fn hex(out: &mut String, bytes: &[u8]) {
-    out.extend(bytes.iter().map(|byte| format!("\\x{byte:02x}")));
 }
 
 /// Builder for JSON objects with fields that `json!` cannot express: bytes and optional fields.

@@ -4,10 +4,11 @@
 //! numbers with units, such as `500ms`, `1.5s`, `1h30m` or `2 days`; an option either requires the unit or
 //! chooses that of a bare number. A size is a whole number of bytes, or of binary units, such as `64MiB` or `1 TiB`.
 //!
-//! It also escapes and quotes the names and paths in those messages.
+//! It also escapes and quotes the names and paths in those messages, and the keys and values in listings.
 //!
 //! Errors are messages for the user, so the parsers can be passed to clap's `value_parser`.
 
+mod escape;
 mod format;
 mod text;
 
@@ -15,8 +16,9 @@ use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+pub use self::escape::{as_text, common_prefix_len, escape, escape_controls, first_chars, reveal};
 pub use self::format::{format_elapsed, format_time, human_size, pluralize};
-pub use self::text::{escape_controls, shell_quote, shell_quote_path};
+pub use self::text::{shell_quote, shell_quote_path};
 
 /// Parses a duration in which every number has a unit. Returns `None` if `text` is no such duration, for which
 /// [`reject_ambiguous_unit`] may have a better error than the caller.

@@ -5,11 +5,12 @@
 
 use std::time::{Duration, Instant};
 
+use kvorum_units::reveal;
 use similar::udiff::UnifiedHunkHeader;
 use similar::{Algorithm, ChangeTag, capture_diff_slices_deadline, group_diff_ops};
 
 use crate::failure::Failure;
-use crate::output::{BAD, GOOD, Io, escape, is_text, pluralize};
+use crate::output::{BAD, GOOD, Io, as_text, pluralize};
 
 /// Unchanged lines shown before and after a change.
 const CONTEXT_LINES: usize = 3;
@@ -28,10 +29,10 @@ impl<'a> LineDiff<'a> {
     pub(super) fn new(before: &'a [u8], after: &'a [u8]) -> Option<Self> {
         let has_several_lines = |value: &[u8]| value.strip_suffix(b"\n").unwrap_or(value).contains(&b'\n');
         let is_multiline = has_several_lines(before) || has_several_lines(after);
-        if before == after || !is_multiline || !is_text(before) || !is_text(after) {
+        if before == after || !is_multiline {
             return None;
         }
-        Some(Self { before: str::from_utf8(before).ok()?, after: str::from_utf8(after).ok()? })
+        Some(Self { before: as_text(before)?, after: as_text(after)? })
     }
 
     /// Returns what stands in the place of the value: the length of the later text, or of a removed one.
@@ -70,27 +71,6 @@ fn print_line(tag: ChangeTag, line: &str, io: &mut Io<'_>) -> Result<(), Failure
         ChangeTag::Insert => io.styled_line(GOOD, &format!("+{text}"))?,
     }
     if line.ends_with('\n') { Ok(()) } else { io.line(r"\ No newline at end of value") }
-}
-
-/// Escapes `text` as [`escape`] does, and also trailing spaces and invisible characters.
-pub(super) fn reveal(text: &str) -> String {
-    let trimmed = text.trim_end_matches(' ');
-    let mut shown = String::with_capacity(text.len());
-    for c in escape(trimmed.as_bytes()).chars() {
-        if is_invisible(c) {
-            shown.extend(c.to_string().as_bytes().escape_ascii().map(char::from));
-        } else {
-            shown.push(c);
-        }
-    }
-    shown.push_str(&r"\x20".repeat(text.len() - trimmed.len()));
-    shown
-}
-
-/// Returns whether `c` looks like a space but is none, or has no width, like a byte order mark.
-fn is_invisible(c: char) -> bool {
-    (c.is_whitespace() && c != ' ')
-        || matches!(c, '\u{ad}' | '\u{200b}'..='\u{200d}' | '\u{2060}' | '\u{feff}')
 }
 
 #[cfg(test)]

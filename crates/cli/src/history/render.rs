@@ -2,15 +2,16 @@
 
 use data_encoding::HEXLOWER;
 use kvorum_client::Item;
+use kvorum_units::{common_prefix_len, first_chars, reveal};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 use super::compare::Difference;
-use super::line_diff::{LineDiff, reveal};
+use super::line_diff::LineDiff;
 use super::state::State;
 use crate::args::Format;
 use crate::failure::Failure;
-use crate::output::{BAD, GOOD, Io, Object, WARNING, escape, human_size, is_text, item_json, key_json};
+use crate::output::{BAD, GOOD, Io, Object, WARNING, as_text, escape, human_size, item_json, key_json};
 
 /// Maximum characters of a value shown on one line.
 const MAX_VALUE_CHARS: usize = 160;
@@ -176,28 +177,20 @@ fn value(item: Option<&Item>) -> &[u8] {
 /// Renders a value on one line. Short text is shown in full, long text as an excerpt around its first
 /// difference from `other`, and binary data as its size and hash.
 pub(super) fn render_value(value: &[u8], other: &[u8]) -> String {
-    let text = match std::str::from_utf8(value) {
-        Ok(text) if is_text(value) => text,
-        Ok(_) | Err(_) => {
-            let hash = HEXLOWER.encode(&Sha256::digest(value));
-            return format!("({}, sha256 {hash:.HASH_DIGITS$}…)", human_size(value.len() as u64));
-        }
+    let Some(text) = as_text(value) else {
+        let hash = HEXLOWER.encode(&Sha256::digest(value));
+        return format!("({}, sha256 {hash:.HASH_DIGITS$}…)", human_size(value.len() as u64));
     };
     if text.len() <= MAX_VALUE_CHARS {
         return reveal(text);
     }
 
     // Start the excerpt shortly before the first difference.
-    let same = value.iter().zip(other).take_while(|(one, other)| one == other).count();
-    let mut start = same.saturating_sub(CONTEXT_BYTES);
-    while !text.is_char_boundary(start) {
-        start -= 1;
-    }
-    debug_assert!(text.is_char_boundary(start));
-    let excerpt: String = text.get(start..).unwrap_or_default().chars().take(MAX_VALUE_CHARS).collect();
+    let start = text.floor_char_boundary(common_prefix_len(value, other).saturating_sub(CONTEXT_BYTES));
+    let excerpt = first_chars(text.split_at(start).1, MAX_VALUE_CHARS);
     let before = if start > 0 { "…" } else { "" };
     let after = if start + excerpt.len() < text.len() { "…" } else { "" };
-    format!("{before}{}{after} ({})", reveal(&excerpt), human_size(value.len() as u64))
+    format!("{before}{}{after} ({})", reveal(excerpt), human_size(value.len() as u64))
 }
 
 #[cfg(test)]
