@@ -1,6 +1,5 @@
 //! Renders differences as text or JSON.
 
-use data_encoding::HEXLOWER;
 use kvorum_client::Item;
 use kvorum_units::{common_prefix_len, first_chars, reveal};
 use serde_json::json;
@@ -17,8 +16,6 @@ use crate::output::{BAD, GOOD, Io, Object, WARNING, as_text, escape, human_size,
 const MAX_VALUE_CHARS: usize = 160;
 /// Bytes of context shown before the first difference in a long value.
 const CONTEXT_BYTES: usize = 40;
-/// Length of the displayed hash prefix, in hexadecimal digits.
-const HASH_DIGITS: usize = 16;
 
 /// Prints differences as they are found, and counts them.
 pub(super) struct Printer {
@@ -178,8 +175,8 @@ fn value(item: Option<&Item>) -> &[u8] {
 /// difference from `other`, and binary data as its size and hash.
 pub(super) fn render_value(value: &[u8], other: &[u8]) -> String {
     let Some(text) = as_text(value) else {
-        let hash = HEXLOWER.encode(&Sha256::digest(value));
-        return format!("({}, sha256 {hash:.HASH_DIGITS$}…)", human_size(value.len() as u64));
+        let hash = u64::from_be_bytes(*Sha256::digest(value).first_chunk().expect("a hash has 32 bytes"));
+        return format!("({}, sha256 {hash:016x}…)", human_size(value.len() as u64));
     };
     if text.len() <= MAX_VALUE_CHARS {
         return reveal(text);
