@@ -26,7 +26,7 @@ use crate::args::{ClientArgs, help};
 use crate::atomic_file::{PRIVATE, Replacement, resolve};
 use crate::failure::{Exit, Failure};
 use crate::lock::is_lock_key;
-use crate::output::{Io, Object, escape, key_json};
+use crate::output::{Io, OUTPUT_BUFFER_BYTES, Object, escape, key_json};
 use crate::prefix::{self, PrefixOption};
 use crate::signals::StopSignals;
 
@@ -236,7 +236,7 @@ async fn to_file(
 ) -> Result<ExportStats, Failure> {
     let write_error = |error: io::Error| Failure::cannot_write(path, error);
     let replacement = Replacement::open(path, PRIVATE).map_err(write_error)?;
-    let mut out = BufWriter::new(replacement.file());
+    let mut out = BufWriter::with_capacity(OUTPUT_BUFFER_BYTES, replacement.file());
     let mut exported = ExportStats::default();
     io.stage_on_terminal("exporting");
     while let Some(page) = next_page(client, &mut scan, &mut exported).await? {

@@ -108,6 +108,9 @@ pub(crate) fn escape_lines(text: &str) -> String {
     text.split('\n').map(escape_controls).collect::<Vec<_>>().join("\n")
 }
 
+/// Size of the buffer for output that may be long. It is that of a pipe.
+pub(crate) const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
+
 /// The process's standard streams.
 pub(crate) struct Streams {
     input: BufReader<io::Stdin>,
@@ -117,7 +120,8 @@ pub(crate) struct Streams {
 
 impl Streams {
     pub(crate) fn from_process() -> Self {
-        Self { input: BufReader::new(io::stdin()), out: BufWriter::new(io::stdout()), err: io::stderr() }
+        let out = BufWriter::with_capacity(OUTPUT_BUFFER_BYTES, io::stdout());
+        Self { input: BufReader::new(io::stdin()), out, err: io::stderr() }
     }
 
     /// Borrows the streams as an [`Io`].
@@ -168,7 +172,8 @@ impl<'a> Io<'a> {
 
     /// Prints `text` unchanged, with a line end. It is for JSON, and for escaped fields with tabs between them.
     pub(crate) fn raw_line(&mut self, text: &str) -> Result<(), Failure> {
-        Ok(writeln!(self.out, "{text}")?)
+        self.out.write_all(text.as_bytes())?;
+        Ok(self.out.write_all(b"\n")?)
     }
 
     /// Applies `style` to `text` if stdout is a terminal with colours enabled.
@@ -252,10 +257,10 @@ impl<'a> Io<'a> {
     /// Prints an item's key and value separated by a tab, or only the key if the value was not requested.
     pub(crate) fn item(&mut self, item: &Item) -> Result<(), Failure> {
         let key = escape(&item.key);
-        match &item.value {
-            None => self.line(&key),
-            Some(value) => self.raw_line(&format!("{key}\t{}", escape(value))),
-        }
+        let Some(value) = &item.value else { return self.raw_line(&key) };
+        self.out.write_all(key.as_bytes())?;
+        self.out.write_all(b"\t")?;
+        self.raw_line(&escape(value))
     }
 
     /// Prints rows under a header, aligned in columns or with borders.
