@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use clap::Args;
 use kvorum_client::{Client, ErrorCode, Item, ListOptions, Range, Scan};
+use kvorum_json::{Field, Fields};
 use serde_json::json;
 
 use self::directory::DirectoryExport;
@@ -26,7 +27,7 @@ use crate::args::{ClientArgs, help};
 use crate::atomic_file::{PRIVATE, Replacement, resolve};
 use crate::failure::{Exit, Failure};
 use crate::lock::is_lock_key;
-use crate::output::{Io, OUTPUT_BUFFER_BYTES, Object, escape, key_json};
+use crate::output::{Io, OUTPUT_BUFFER_BYTES, Object, escape};
 use crate::prefix::{self, PrefixOption};
 use crate::signals::StopSignals;
 
@@ -291,8 +292,13 @@ impl ExportStats {
 
 fn write_lines(out: &mut (impl Write + ?Sized), page: &[Item], exported: &ExportStats) -> io::Result<()> {
     for item in page {
-        let line = key_json(&item.key).bytes("value", item.value.as_deref().unwrap_or_default());
-        writeln!(out, "{}", json!(line.some("ttl", exported.ttl(item))))?;
+        let line = Fields(vec![
+            ("key", Field::Bytes(Some(item.key.clone()))),
+            ("ttl", Field::Number(exported.ttl(item))),
+            ("value", Field::Bytes(Some(item.value.clone().unwrap_or_default()))),
+        ]);
+        out.write_all(&line.to_vec())?;
+        out.write_all(b"\n")?;
     }
     Ok(())
 }

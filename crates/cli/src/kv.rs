@@ -22,7 +22,7 @@ use crate::failure::{Exit, Failure};
 use crate::history::ReusableOptions;
 use crate::lock::parse_wait;
 use crate::one_per_revision::{self, OnePerRevision, SplitKeys};
-use crate::output::{Io, Object, as_text, cell, escape, item_json};
+use crate::output::{Io, Object, as_text, cell, escape, item_object};
 use crate::prefix::hint_if_slash;
 use crate::scan;
 use crate::signals::StopSignals;
@@ -273,7 +273,7 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let item =
         Item::new(key, show_value.then_some(value), create_revision, mod_revision, version).with_lease(lease);
     if io.is_json() {
-        return io.json(&item_json(&item).with("revision", revision));
+        return io.json(&item_object(&item).with("revision", revision));
     }
     let numbers = [create_revision, mod_revision, version].map(|number| number.to_string());
     let row = [escape(&item.key), shown].into_iter().chain(numbers).collect();

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use clap::builder::styling::{AnsiColor, Style};
 use comfy_table::{ContentArrangement, Table, presets};
 use kvorum_client::{Item, insert_bytes};
+use kvorum_json::{Field, Fields};
 use kvorum_units::first_chars;
 pub(crate) use kvorum_units::{
     as_text, escape, escape_controls, human_size, pluralize, shell_quote, shell_quote_path,
@@ -431,15 +432,21 @@ pub(crate) fn key_json(key: &Bytes) -> Object {
     Object::default().bytes("key", key)
 }
 
-/// Returns an item in the API's JSON format.
-pub(crate) fn item_json(item: &Item) -> Object {
-    let Item { key, value, create_revision, mod_revision, version, lease, .. } = item;
-    Object::new(
-        json!({ "create_revision": create_revision, "mod_revision": mod_revision, "version": version }),
-    )
-    .bytes("key", key)
-    .some_bytes("value", value.as_ref())
-    .some("lease", *lease)
+/// Returns an item in the API's JSON format. Fields are sorted by name, like those of an [`Object`].
+pub(crate) fn item_json(item: &Item) -> Fields {
+    Fields(vec![
+        ("create_revision", Field::Number(Some(item.create_revision))),
+        ("key", Field::Bytes(Some(item.key.clone()))),
+        ("lease", Field::Number(item.lease)),
+        ("mod_revision", Field::Number(Some(item.mod_revision))),
+        ("value", Field::Bytes(item.value.clone())),
+        ("version", Field::Number(Some(item.version))),
+    ])
+}
+
+/// Returns [`item_json`] as an object to which fields can be added.
+pub(crate) fn item_object(item: &Item) -> Object {
+    Object::new(json!(item_json(item)))
 }
 
 /// Formats `value`, or a dash for `None`.
@@ -490,6 +497,20 @@ mod tests {
         io.report(&Failure::usage(name));
         assert_eq!(serde_json::from_str::<Value>(captured.out()).unwrap(), name);
         assert_eq!(serde_json::from_str::<Value>(captured.err()).unwrap()["error"]["message"], name);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn item_json_equals_the_tree(text: String, binary: Vec<u8>, numbers: [i64; 3], lease: Option<i64>) {
+            let (text, binary) = (Bytes::from(text), Bytes::from(binary));
+            let [created, modified, version] = numbers;
+            for (key, value) in [(&text, Some(&binary)), (&binary, Some(&text)), (&text, None)] {
+                let item = Item::new(key.clone(), value.cloned(), created, modified, version).with_lease(lease);
+                let tree = key_json(key).some_bytes("value", value).some("lease", lease).with("version", version);
+                let tree = tree.with("create_revision", created).with("mod_revision", modified);
+                assert_eq!(item_json(&item).to_vec(), serde_json::to_vec(&tree).unwrap());
+            }
+        }
     }
 
     #[test]

@@ -122,7 +122,8 @@ pub(crate) async fn write_json(
     let mut separator = "\n";
     while let Some(items) = page {
         for item in items {
-            write!(out, "{separator}{}", json!(item_json(&item)))?;
+            out.write_all(separator.as_bytes())?;
+            out.write_all(&item_json(&item).to_vec())?;
             separator = ",\n";
         }
         out.flush()?;

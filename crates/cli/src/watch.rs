@@ -12,7 +12,7 @@ use self::command::Runner;
 use crate::args::{ClientArgs, LONG_TIMEOUT, bytes, help};
 use crate::failure::Failure;
 use crate::outage::Outages;
-use crate::output::{Io, escape, item_json, key_json};
+use crate::output::{Io, escape, item_object, key_json};
 use crate::prefix::{self, PrefixOption};
 
 pub(crate) const HELP: &str = help!(
@@ -173,11 +173,11 @@ fn line(revision: i64, event: &Event, previous: bool, io: &mut Io<'_>) -> Result
 fn change_json(revision: i64, events: &[Event]) -> Value {
     let event_json = |event: &Event| {
         let fields = match event {
-            Event::Put { item, .. } => item_json(item).with("type", "put"),
+            Event::Put { item, .. } => item_object(item).with("type", "put"),
             Event::Delete { key, .. } => key_json(key).with("mod_revision", revision).with("type", "delete"),
             _ => key_json(event.key()).with("mod_revision", revision).with("type", "unknown"),
         };
-        fields.some("previous", event.previous().map(item_json))
+        fields.some("previous", event.previous().map(item_object))
     };
     json!({ "revision": revision, "events": events.iter().map(event_json).collect::<Vec<_>>() })
 }

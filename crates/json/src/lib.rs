@@ -3,7 +3,10 @@
 //! Two things make a parser take many times the size of its input (I10). Small objects are much larger once parsed,
 //! so an [`Outline`] counts them first. And serde's errors quote the offending string in full, at up to six bytes for
 //! each character, which [`Terse`] and [`check_names`] prevent.
+//!
+//! [`Fields`] writes the objects of a listing.
 
+mod fields;
 mod outline;
 mod terse;
 #[cfg(test)]
@@ -11,6 +14,7 @@ mod tests;
 
 use serde::de::{DeserializeOwned, Error as _};
 
+pub use fields::{Field, Fields};
 pub use outline::Outline;
 pub use terse::Terse;
 

@@ -1,6 +1,7 @@
 //! Renders differences as text or JSON.
 
 use kvorum_client::Item;
+use kvorum_json::{Field, Fields};
 use kvorum_units::{common_prefix_len, first_chars, reveal};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
@@ -10,7 +11,7 @@ use super::line_diff::LineDiff;
 use super::state::State;
 use crate::args::Format;
 use crate::failure::Failure;
-use crate::output::{BAD, GOOD, Io, Object, WARNING, as_text, escape, human_size, item_json, key_json};
+use crate::output::{BAD, GOOD, Io, Object, WARNING, as_text, escape, human_size, item_json};
 
 /// Maximum characters of a value shown on one line.
 const MAX_VALUE_CHARS: usize = 160;
@@ -65,7 +66,8 @@ impl Printer {
             }
             match io.format {
                 Format::Json => {
-                    write!(io.out, "{}{}", self.separator, json!(self.json(difference)))?;
+                    io.out.write_all(self.separator.as_bytes())?;
+                    io.out.write_all(&self.json(difference).to_vec())?;
                     self.separator = ",\n";
                 }
                 Format::Text | Format::Table if self.count() > self.max_listed => {}
@@ -132,7 +134,7 @@ impl Printer {
         Ok(())
     }
 
-    fn json(&self, Difference { key, from, to }: &Difference) -> Object {
+    fn json(&self, Difference { key, from, to }: &Difference) -> Fields {
         let kind = match (from, to) {
             (None, _) => "added",
             (_, None) => "removed",
@@ -140,7 +142,12 @@ impl Printer {
         };
         let omitted: &[&str] = if self.keys_only { &["key", "value"] } else { &["key"] };
         let state = |item: &Option<Item>| item.as_ref().map(|item| item_json(item).without(omitted));
-        key_json(key).with("type", kind).with("from", state(from)).with("to", state(to))
+        Fields(vec![
+            ("from", Field::Object(state(from))),
+            ("key", Field::Bytes(Some(key.clone()))),
+            ("to", Field::Object(state(to))),
+            ("type", Field::Bytes(Some(kind.into()))),
+        ])
     }
 
     /// Finishes the output. In JSON, appends the counts and the `extra` fields.

@@ -13,7 +13,7 @@ use super::state::{State, storage_failure};
 use super::{ArchiveArgs, StoredState, authors, changes};
 use crate::args::{ClientArgs, help};
 use crate::failure::{Exit, Failure};
-use crate::output::{Io, Object, escape, item_json, key_json, or_dash};
+use crate::output::{Io, Object, escape, item_object, key_json, or_dash};
 use crate::time_spec::{PointInTime, format_time, parse_point_in_time};
 
 /// Versions requested per page; below the limit of any node.
@@ -259,7 +259,7 @@ fn row(version: &KeyVersion, older: Option<&[u8]>) -> Vec<String> {
 fn json(key: &Bytes, history: &History) -> Object {
     let versions = history.versions.iter().map(|KeyVersion { revision, item, time_ms, author, .. }| {
         let kind = if item.is_some() { "put" } else { "delete" };
-        let item = item.as_ref().map_or_default(item_json).without(&["key", "mod_revision"]);
+        let item = item.as_ref().map_or_default(item_object).without(&["key", "mod_revision"]);
         item.with("type", kind).with("revision", revision).with("time_ms", time_ms).with("author", author)
     });
     key_json(key)
