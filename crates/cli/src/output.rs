@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use clap::builder::styling::{AnsiColor, Style};
-use comfy_table::{ContentArrangement, Table, presets};
+use comfy_table::{Cell, ContentArrangement, Table, presets};
 use kvorum_client::{Item, insert_bytes};
 use kvorum_json::{Field, Fields};
 use kvorum_units::first_chars;
@@ -283,8 +283,8 @@ impl<'a> Io<'a> {
         rows: impl IntoIterator<Item = Vec<String>>,
     ) -> Vec<String> {
         // Escape before the layout, which depends on the cells' widths.
-        let escape_row = |row: Vec<String>| -> Vec<String> {
-            row.iter().map(|cell| escape_controls(cell).into_owned()).collect()
+        let escape_row = |row: Vec<String>| -> Vec<Cell> {
+            row.iter().map(|cell| Cell::new_owned(escape_controls(cell).into_owned())).collect()
         };
         let rows = rows.into_iter().map(escape_row);
 
