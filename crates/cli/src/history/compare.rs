@@ -5,6 +5,7 @@
 //! revisions may be unrelated.
 
 use std::cmp::Ordering;
+use std::collections::VecDeque;
 use std::mem;
 
 use bytes::Bytes;
@@ -12,10 +13,15 @@ use kvorum_client::Item;
 
 use super::selection::Selection;
 use super::state::{Reader, State};
+use super::values::ValueReader;
 use crate::failure::Failure;
 
 /// Number of keys whose values are fetched and held per batch.
 const BATCH_KEYS: usize = 64;
+/// Number of batches that are collected before their values are fetched. Their keys fit into one page.
+const LOOKAHEAD_BATCHES: usize = 15;
+/// Size at which no further batch is collected. Items from other sources than the cluster come with their values.
+const LOOKAHEAD_BYTES: usize = 1 << 20;
 
 /// A key that differs between two states, or exists in only one of them.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,6 +59,8 @@ impl Difference {
 pub(super) struct Comparison<'a> {
     from: Cursor<'a>,
     to: Cursor<'a>,
+    /// The next batches of keys that may differ.
+    candidates: VecDeque<Vec<Difference>>,
     /// Skips values, so any written key counts as changed. Only valid for states of the same history.
     keys_only: bool,
     /// Also reports keys with the same value but a different lease.
@@ -60,21 +68,38 @@ pub(super) struct Comparison<'a> {
 }
 
 struct Cursor<'a> {
-    state: &'a State,
     reader: Reader,
     next: Option<Item>,
+    /// Number of items taken so far.
+    position: usize,
+    values: Option<ValueReader<'a>>,
 }
 
 impl<'a> Cursor<'a> {
     async fn open(state: &'a State, keys: &Selection, keys_only: bool) -> Result<Self, Failure> {
         let mut reader = state.read(keys, keys_only);
         let next = reader.next().await?;
-        Ok(Self { state, reader, next })
+        Ok(Self { reader, next, position: 0, values: state.value_reader() })
     }
 
     async fn take(&mut self) -> Result<Option<Item>, Failure> {
         let next = self.reader.next().await?;
+        self.position += 1;
         Ok(mem::replace(&mut self.next, next))
+    }
+
+    /// Announces that the value of `item`, which was taken last, will be needed.
+    fn announce(&mut self, item: Option<&Item>) {
+        if let (Some(values), Some(Item { key, value: None, .. })) = (&mut self.values, item) {
+            values.announce(key.clone(), self.position);
+        }
+    }
+
+    /// Fetches the missing values of the next announced `items`.
+    async fn read_values<'i>(&mut self, items: impl Iterator<Item = &'i mut Item>) -> Result<(), Failure> {
+        let Some(values) = &mut self.values else { return Ok(()) };
+        let missing = items.filter(|item| item.value.is_none()).collect();
+        values.read(missing).await
     }
 }
 
@@ -90,6 +115,7 @@ impl<'a> Comparison<'a> {
         Ok(Self {
             from: Cursor::open(from, keys, is_same_history).await?,
             to: Cursor::open(to, keys, is_same_history).await?,
+            candidates: VecDeque::new(),
             keys_only,
             compares_leases: false,
         })
@@ -98,24 +124,43 @@ impl<'a> Comparison<'a> {
     /// Returns the next batch of differences, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Difference>>, Failure> {
         loop {
-            let mut found = Vec::new();
-            while found.len() < BATCH_KEYS
-                && let Some(difference) = self.next_candidate().await?
-            {
-                found.push(difference);
+            if self.candidates.is_empty() {
+                self.look_ahead().await?;
             }
-            if found.is_empty() {
-                return Ok(None);
-            }
+            let Some(mut found) = self.candidates.pop_front() else { return Ok(None) };
             if !self.keys_only {
-                self.from.state.read_values(found.iter_mut().filter_map(|one| one.from.as_mut())).await?;
-                self.to.state.read_values(found.iter_mut().filter_map(|one| one.to.as_mut())).await?;
+                self.from.read_values(found.iter_mut().filter_map(|one| one.from.as_mut())).await?;
+                self.to.read_values(found.iter_mut().filter_map(|one| one.to.as_mut())).await?;
                 found.retain(|one| !self.is_same(one.from.as_ref(), one.to.as_ref()));
             }
             if !found.is_empty() {
                 return Ok(Some(found));
             }
         }
+    }
+
+    /// Collects the next batches of candidates, so that the values of neighbors can be fetched together.
+    async fn look_ahead(&mut self) -> Result<(), Failure> {
+        let size = |item: Option<&Item>| item.map_or(0, |item| item.key.len() + item.value().len());
+        let mut bytes = 0;
+        while self.candidates.len() < LOOKAHEAD_BATCHES && bytes < LOOKAHEAD_BYTES {
+            let mut batch = Vec::new();
+            while batch.len() < BATCH_KEYS
+                && let Some(candidate) = self.next_candidate().await?
+            {
+                if !self.keys_only {
+                    self.from.announce(candidate.from.as_ref());
+                    self.to.announce(candidate.to.as_ref());
+                }
+                bytes += size(candidate.from.as_ref()) + size(candidate.to.as_ref());
+                batch.push(candidate);
+            }
+            if batch.is_empty() {
+                break;
+            }
+            self.candidates.push_back(batch);
+        }
+        Ok(())
     }
 
     fn is_same(&self, from: Option<&Item>, to: Option<&Item>) -> bool {

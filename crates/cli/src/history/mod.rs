@@ -22,6 +22,7 @@ mod undo_empty;
 mod undo_plan_file;
 mod undo_selection;
 mod undo_writer;
+mod values;
 mod versions;
 
 use std::fmt;

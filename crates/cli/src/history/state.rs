@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::StoredState;
 use super::selection::Selection;
+use super::values::ValueReader;
 use crate::failure::{Exit, Failure};
 use crate::time_spec::{PointInTime, format_time, now_ms};
 
@@ -20,7 +21,8 @@ use crate::time_spec::{PointInTime, format_time, now_ms};
 const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 
 /// Error codes of reads rejected for their size.
-const SIZE_LIMIT_CODES: [ErrorCode; 2] = [ErrorCode::ResponseTooLarge, ErrorCode::TooManyOperations];
+pub(super) const SIZE_LIMIT_CODES: [ErrorCode; 2] =
+    [ErrorCode::ResponseTooLarge, ErrorCode::TooManyOperations];
 
 /// A state that can be read.
 #[derive(Debug)]
@@ -142,24 +144,10 @@ impl State {
         }
     }
 
-    /// Fetches the missing values of `items`, of which there should be at most a few dozen.
-    pub(super) async fn read_values<'i>(
-        &self,
-        items: impl Iterator<Item = &'i mut Item>,
-    ) -> Result<(), Failure> {
-        let Self::Live(live) = self else { return Ok(()) };
-        let missing: Vec<_> = items.filter(|item| item.value.is_none()).collect();
-        let keys: Vec<_> = missing.iter().map(|item| item.key.clone()).collect();
-        let mut found = read_items(&live.client, live.revision, &keys).await?.into_iter();
-        for item in missing {
-            item.value = found.next().flatten().and_then(|found| found.value);
-            // A missing value must never be mistaken for an empty one.
-            if item.value.is_none() {
-                let message = format!("the cluster did not return the values at revision {}", live.revision);
-                return Err(Failure::failed(ErrorCode::Protocol, message));
-            }
-        }
-        Ok(())
+    /// Returns a reader for the values that [`Self::read`] has omitted, which only a live state does.
+    pub(super) fn value_reader(&self) -> Option<ValueReader<'_>> {
+        let Self::Live(live) = self else { return None };
+        Some(ValueReader::new(&live.client, live.revision))
     }
 }
 
