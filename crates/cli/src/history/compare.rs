@@ -171,11 +171,11 @@ impl<'a> Comparison<'a> {
     /// Returns the next key that may differ, based on what is known before values are fetched.
     async fn next_candidate(&mut self) -> Result<Option<Difference>, Failure> {
         loop {
-            let (order, key) = match (&self.from.next, &self.to.next) {
+            let order = match (&self.from.next, &self.to.next) {
                 (None, None) => return Ok(None),
-                (Some(from), None) => (Ordering::Less, from.key.clone()),
-                (None, Some(to)) => (Ordering::Greater, to.key.clone()),
-                (Some(from), Some(to)) => (from.key.cmp(&to.key), from.key.clone().min(to.key.clone())),
+                (Some(_), None) => Ordering::Less,
+                (None, Some(_)) => Ordering::Greater,
+                (Some(from), Some(to)) => from.key.cmp(&to.key),
             };
             let from = if order.is_le() { self.from.take().await? } else { None };
             let to = if order.is_ge() { self.to.take().await? } else { None };
@@ -183,7 +183,8 @@ impl<'a> Comparison<'a> {
             let after = to.as_ref();
             let is_equal =
                 if self.keys_only { is_unmodified(before, after) } else { self.is_same(before, after) };
-            if !is_equal {
+            if !is_equal && let Some(item) = before.or(after) {
+                let key = item.key.clone();
                 return Ok(Some(Difference { key, from, to }));
             }
         }
