@@ -16,7 +16,7 @@ use serde::{Deserialize, Deserializer};
 
 use crate::error::protocol_error;
 use crate::item::{Base64, text_or_base64};
-use crate::request::ApiRequest;
+use crate::request::{ApiRequest, Reply};
 use crate::{Client, Consistency, Error, Item, Range};
 
 /// Page size of a scan with a limit, well below the server's maximum.
@@ -72,7 +72,7 @@ impl Client {
     /// # Errors
     /// `Api` with code `compacted` if the listing's revision has been compacted.
     pub async fn list(&self, options: &ListOptions, cursor: Option<&str>) -> Result<Page, Error> {
-        self.execute(&page_request(options, cursor)).await?.json()
+        read_page(&self.execute(&page_request(options, cursor)).await?)
     }
 
     /// Reads one page of one level of a hierarchy. Keys that contain `separator` after the range's prefix are
@@ -86,9 +86,8 @@ impl Client {
         separator: impl AsRef<[u8]>,
         cursor: Option<&str>,
     ) -> Result<Page, Error> {
-        self.execute(&page_request(options, cursor).bytes_parameter("separator", Some(separator)))
-            .await?
-            .json()
+        let request = page_request(options, cursor).bytes_parameter("separator", Some(separator));
+        read_page(&self.execute(&request).await?)
     }
 
     /// Counts the keys in the range.
@@ -110,6 +109,12 @@ impl Client {
             has_failed: false,
         }
     }
+}
+
+/// Parses a page. As it is neither generic nor `async`, the parser is compiled here, and not in a caller that may be
+/// optimized for size.
+fn read_page(reply: &Reply) -> Result<Page, Error> {
+    reply.json()
 }
 
 fn page_request(options: &ListOptions, cursor: Option<&str>) -> ApiRequest {
