@@ -9,23 +9,27 @@
 //! assert_eq!(ErrorCode::from("newly_added").as_str(), "newly_added");
 //! ```
 //!
-//! The documentation of these types is also the `OpenAPI` description. Types that contain keys or values are not here:
+//! The documentation of these types is also the `OpenAPI` description. Responses with keys or values are not here:
 //! the server serializes those from borrowed data, and the client decodes them into bytes.
 
 mod advice;
 mod backup;
 mod backup_verdict;
+mod bytes_field;
 mod cluster;
 mod error_code;
 mod kv;
 mod load;
 mod maintenance;
+mod txn;
 
 pub use advice::*;
 pub use backup::*;
 pub use backup_verdict::*;
+pub use bytes_field::*;
 pub use cluster::*;
 pub use error_code::*;
 pub use kv::*;
 pub use load::*;
 pub use maintenance::*;
+pub use txn::*;

@@ -1,8 +1,7 @@
 //! Bulk writes: many operations in one request, executed in order but not atomically.
 
-use kvorum_api::BatchResponse;
+use kvorum_api::{BatchBody, BatchOp, BatchResponse, OpBody};
 use reqwest::Method;
-use serde_json::{Value, json};
 
 use crate::request::{ApiRequest, Effect};
 use crate::{Client, Error, Operation};
@@ -15,16 +14,14 @@ impl Client {
     /// `BatchStopped` if part of the batch was executed, and `OutcomeUnknown` if any part may have been.
     /// After any other error, nothing was executed.
     pub async fn batch(&self, operations: &[Operation]) -> Result<BatchResponse, Error> {
-        let writes = operations.iter().all(|operation| match operation {
-            Operation::Put(_) | Operation::Delete { .. } => true,
-            Operation::Get(_) | Operation::Txn(_) => false,
-        });
-        if !writes {
-            return Err(Error::InvalidInput("a batch may contain only puts and deletes".to_owned()));
-        }
-        let operations: Vec<Value> = operations.iter().map(Operation::json).collect();
+        let write = |operation: &Operation| match operation.body() {
+            OpBody { put, delete, get: None, txn: None } => Ok(BatchOp { put, delete }),
+            _ => Err(Error::InvalidInput("a batch may contain only puts and deletes".to_owned())),
+        };
+        let operations = operations.iter().map(write).collect::<Result<_, _>>()?;
+        let document = BatchBody { operations }.to_json();
         let request = ApiRequest::new(Method::POST, "/v1/batch", Effect::Batch);
-        self.execute(&request.json(&json!({ "operations": operations }))).await?.json()
+        self.execute(&request.document(document.into())).await?.json()
     }
 }
 
@@ -33,6 +30,7 @@ mod tests {
     use super::*;
     use crate::{Put, Range};
     use kvorum_mock_server::{MockServer, Step};
+    use serde_json::{Value, json};
 
     fn client(node: &MockServer) -> Client {
         Client::builder().endpoints([node.addr()]).timeout(std::time::Duration::from_secs(2)).build().unwrap()

@@ -6,13 +6,21 @@
 use crate::{Members, NodeStatus, Snapshot, VersionInfo};
 use kvorum_api::{FinalizeResponse, LeaderResponse, UpdateMemberResponse};
 use reqwest::Method;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::credentials::AuthScope;
-use crate::item::without_defaults;
 use crate::request::{ApiRequest, Effect};
 use crate::{Client, Error};
+
+#[derive(Debug, Serialize)]
+struct AddNodeRequest<'a> {
+    addr: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    id: Option<u64>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    promote: bool,
+}
 
 #[derive(Debug, Deserialize)]
 struct AddMemberBody {
@@ -47,8 +55,8 @@ impl Client {
     /// # Errors
     /// `Timeout` if the node is still catching up at the timeout. Replication and the promotion continue.
     pub async fn add_node(&self, id: Option<u64>, addr: &str, promote: bool) -> Result<u64, Error> {
-        let body = without_defaults(json!({ "addr": addr, "id": id, "promote": promote }));
-        let request = management_request(Method::POST, "/v1/members").json(&body.into());
+        let body = json!(AddNodeRequest { addr, id, promote });
+        let request = management_request(Method::POST, "/v1/members").json(&body);
         self.execute(&request).await?.json().map(|added: AddMemberBody| added.id)
     }
 

@@ -5,7 +5,6 @@ use kvorum_api::BumpResponse;
 use reqwest::Method;
 use serde_json::json;
 
-use crate::item::without_defaults;
 use crate::request::{ApiRequest, Effect};
 use crate::{Client, Error};
 
@@ -18,14 +17,14 @@ impl Client {
     /// been written yet. With `physical`, `Timeout` if the node stops waiting: the revisions are compacted,
     /// and their space is still being reclaimed.
     pub async fn compact(&self, revision: i64, physical: bool) -> Result<Compacted, Error> {
-        let body = without_defaults(json!({ "revision": revision, "physical": physical }));
         let path = "/v1/compact";
         let request = if physical {
             ApiRequest::new(Method::POST, path, Effect::Write)
+                .json(&json!({ "revision": revision, "physical": true }))
         } else {
-            ApiRequest::keyed(Method::POST, path)
+            ApiRequest::keyed(Method::POST, path).json(&json!({ "revision": revision }))
         };
-        self.execute(&request.json(&body.into())).await?.json()
+        self.execute(&request).await?.json()
     }
 }
 

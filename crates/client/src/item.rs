@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 const NO_KEY: &str = "an item in the response has no key";
 
@@ -110,46 +110,13 @@ pub(crate) fn text_or_base64(text: Option<String>, base64: Option<Base64>) -> Op
     text.map(Bytes::from).or(base64.map(|base64| base64.0))
 }
 
-/// Removes the request fields that are null, false or an empty list, which are the server's defaults.
-pub(crate) fn without_defaults(request: Value) -> Map<String, Value> {
-    let Value::Object(mut fields) = request else { unreachable!("requests are JSON objects") };
-    fields.retain(|_, value| !value.is_null() && *value != false && *value != json!([]));
-    fields
-}
-
-/// Below this length, bytes are sent in the more readable encoding rather than the shorter one.
-const COMPACT_ENCODING_MIN_BYTES: usize = 1024;
-
 /// Adds bytes to a JSON object as the API encodes them: under `name` if they are UTF-8, and otherwise as
 /// Base64 under `name_base64`.
 pub fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => drop(object.insert(name.to_owned(), text.into())),
-        Err(_) => insert_base64(object, name, bytes),
+        Err(_) => drop(object.insert(format!("{name}_base64"), STANDARD.encode(bytes).into())),
     }
-}
-
-/// Adds bytes to a request like [`insert_bytes`], but also uses Base64 if that is shorter than escaped text.
-pub(crate) fn insert_shorter(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
-    if bytes.len() < COMPACT_ENCODING_MIN_BYTES || escaped_len(bytes) <= bytes.len() / 3 * 4 {
-        insert_bytes(object, name, bytes);
-    } else {
-        insert_base64(object, name, bytes);
-    }
-}
-
-fn insert_base64(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
-    object.insert(format!("{name}_base64"), STANDARD.encode(bytes).into());
-}
-
-/// Returns the length of `text` after JSON escaping.
-fn escaped_len(text: &[u8]) -> usize {
-    let escaped = |byte: &u8| match byte {
-        b'"' | b'\\' | b'\n' | b'\r' | b'\t' | 8 | 12 => 2,
-        0..=31 => 6,
-        _ => 1,
-    };
-    text.iter().map(escaped).sum()
 }
 
 #[cfg(test)]
@@ -163,26 +130,5 @@ mod tests {
         insert_bytes(&mut object, "value", &[0xff]);
         let expected = serde_json::json!({ "key": "\0".repeat(5_000), "value_base64": "/w==" });
         assert_eq!(Value::from(object), expected);
-    }
-
-    #[test]
-    fn long_bytes_use_shorter_encoding() {
-        for (bytes, name) in [
-            (b"\0".repeat(10), "v"),
-            (b"\0".repeat(5_000), "v_base64"),
-            (b"\xff".repeat(10), "v_base64"),
-            (b"a text\n".repeat(500), "v"),
-            ("\u{20ac}".repeat(5_000).into_bytes(), "v"),
-        ] {
-            let mut object = Map::new();
-            insert_shorter(&mut object, "v", &bytes);
-            assert_eq!(object.keys().collect::<Vec<_>>(), [name]);
-            let json = Value::from(object).to_string();
-            assert!(
-                bytes.len() < COMPACT_ENCODING_MIN_BYTES || json.len() <= bytes.len() * 4 / 3 + 20,
-                "{}",
-                json.len()
-            );
-        }
     }
 }

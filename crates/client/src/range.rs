@@ -1,9 +1,8 @@
 //! Key ranges, and their encoding in queries and JSON.
 
 use bytes::Bytes;
-use serde_json::{Map, Value};
+use kvorum_api::{BytesField, KeyRangeFields};
 
-use crate::item::insert_shorter;
 use crate::request::ApiRequest;
 
 /// The smallest possible key, since keys are never empty.
@@ -60,18 +59,18 @@ impl Range {
         }
     }
 
-    /// Adds the range to a JSON object, where a start is always required.
-    pub(crate) fn add_to_json(&self, object: &mut Map<String, Value>) {
+    /// Returns the range as JSON fields, where a start is always required.
+    pub(crate) fn fields(&self) -> KeyRangeFields {
+        let mut fields = KeyRangeFields::default();
         match self {
-            Self::All => insert_shorter(object, "start", FIRST_KEY),
-            Self::Key(key) => insert_shorter(object, "key", key),
-            Self::Prefix(prefix) => insert_shorter(object, "prefix", prefix),
+            Self::All => fields.start = BytesField::shorter(FIRST_KEY),
+            Self::Key(key) => fields.key = BytesField::shorter(key),
+            Self::Prefix(prefix) => fields.prefix = BytesField::shorter(prefix),
             Self::Between { start, end } => {
-                insert_shorter(object, "start", start.as_deref().unwrap_or(FIRST_KEY));
-                if let Some(end) = end {
-                    insert_shorter(object, "end", end);
-                }
+                fields.start = BytesField::shorter(start.as_deref().unwrap_or(FIRST_KEY));
+                fields.end = end.as_deref().map_or_default(BytesField::shorter);
             }
         }
+        fields
     }
 }

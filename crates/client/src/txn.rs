@@ -3,13 +3,15 @@
 //! The client only builds a [`Txn`]; the cluster validates it. A compare that is false is not an error.
 
 use bytes::Bytes;
-use kvorum_api::{CompareOperator as Relation, SortTarget as SortBy};
+use kvorum_api::{
+    BytesField, CompareBody, CompareOperator as Relation, CompareTarget, DeleteBody, GetBody, OpBody,
+    PutBody, SortTarget as SortBy, TxnBody,
+};
 use reqwest::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::error::protocol_error;
-use crate::item::{insert_shorter, without_defaults};
 use crate::request::{ApiRequest, Effect};
 use crate::{Client, Consistency, Error, Item, Range};
 
@@ -58,21 +60,16 @@ impl Compare {
         Self::new(key, Relation::Equal, Target::CreateRevision(0))
     }
 
-    fn json(&self) -> Value {
-        let (target, number) = match self.target {
-            Target::Value(_) => ("value", None),
-            Target::Version(number) => ("version", Some(number)),
-            Target::CreateRevision(number) => ("create_revision", Some(number)),
-            Target::ModRevision(number) => ("mod_revision", Some(number)),
-            Target::Lease(number) => ("lease", Some(number)),
+    fn body(&self) -> CompareBody {
+        let (target, value, number) = match &self.target {
+            Target::Value(value) => (CompareTarget::Value, Some(value), None),
+            Target::Version(number) => (CompareTarget::Version, None, Some(*number)),
+            Target::CreateRevision(number) => (CompareTarget::CreateRevision, None, Some(*number)),
+            Target::ModRevision(number) => (CompareTarget::ModRevision, None, Some(*number)),
+            Target::Lease(number) => (CompareTarget::Lease, None, Some(*number)),
         };
-        let mut object =
-            without_defaults(json!({ "target": target, "relation": self.relation, "number": number }));
-        self.range.add_to_json(&mut object);
-        if let Target::Value(value) = &self.target {
-            insert_shorter(&mut object, "value", value);
-        }
-        object.into()
+        let value = value.map_or_default(|value| BytesField::shorter(value));
+        CompareBody::new(self.range.fields(), target, self.relation, value.text, value.base64, number)
     }
 }
 
@@ -89,6 +86,23 @@ pub struct Put {
     pub keep_lease: bool,
     /// Returns the previous item.
     pub previous: bool,
+}
+
+impl Put {
+    fn body(&self) -> PutBody {
+        let key = BytesField::shorter(&self.key);
+        let value = self.value.as_deref().map_or_default(BytesField::shorter);
+        PutBody {
+            key: key.text,
+            key_base64: key.base64,
+            value: value.text,
+            value_base64: value.base64,
+            lease: self.lease,
+            keep_value: self.value.is_none(),
+            keep_lease: self.keep_lease,
+            previous: self.previous,
+        }
+    }
 }
 
 /// A range read in a transaction.
@@ -108,6 +122,13 @@ pub struct Get {
     pub sort_by: Option<SortBy>,
     /// Sorts in descending order.
     pub descending: bool,
+}
+
+impl Get {
+    fn body(&self) -> GetBody {
+        let Self { ref range, limit, revision, keys_only, count_only, sort_by, descending } = *self;
+        GetBody::new(range.fields(), limit, revision, keys_only, count_only, sort_by, descending)
+    }
 }
 
 /// One operation of a transaction.
@@ -154,34 +175,17 @@ impl Operation {
         }
     }
 
-    pub(crate) fn json(&self) -> Value {
+    pub(crate) fn body(&self) -> OpBody {
+        let mut body = OpBody::default();
         match self {
-            Self::Put(Put { key, value, lease, keep_lease, previous }) => {
-                let mut put = without_defaults(json!({
-                    "keep_value": value.is_none(), "lease": lease, "keep_lease": keep_lease,
-                    "previous": previous
-                }));
-                insert_shorter(&mut put, "key", key);
-                if let Some(value) = value {
-                    insert_shorter(&mut put, "value", value);
-                }
-                json!({ "put": put })
-            }
+            Self::Put(put) => body.put = Some(Box::new(put.body())),
             Self::Delete { range, previous } => {
-                let mut delete = without_defaults(json!({ "previous": previous }));
-                range.add_to_json(&mut delete);
-                json!({ "delete": delete })
+                body.delete = Some(Box::new(DeleteBody::new(range.fields(), *previous)));
             }
-            Self::Get(Get { range, limit, revision, keys_only, count_only, sort_by, descending }) => {
-                let mut get = without_defaults(json!({
-                    "limit": limit, "revision": revision, "keys_only": keys_only, "count_only": count_only,
-                    "sort_by": sort_by, "descending": descending
-                }));
-                range.add_to_json(&mut get);
-                json!({ "get": get })
-            }
-            Self::Txn(txn) => json!({ "txn": txn.json() }),
+            Self::Get(get) => body.get = Some(Box::new(get.body())),
+            Self::Txn(txn) => body.txn = Some(Box::new(txn.body())),
         }
+        body
     }
 }
 
@@ -223,11 +227,15 @@ impl Txn {
 
     /// Returns the transaction in the API's JSON format.
     pub fn json(&self) -> Value {
-        let compares: Value = self.compares.iter().map(Compare::json).collect();
-        let list = |operations: &[Operation]| operations.iter().map(Operation::json).collect::<Value>();
-        let then = list(&self.then);
-        let otherwise = list(&self.otherwise);
-        without_defaults(json!({ "compare": compares, "then": then, "else": otherwise })).into()
+        json!(self.body())
+    }
+
+    fn body(&self) -> TxnBody {
+        TxnBody {
+            compare: self.compares.iter().map(Compare::body).collect(),
+            then: self.then.iter().map(Operation::body).collect(),
+            otherwise: self.otherwise.iter().map(Operation::body).collect(),
+        }
     }
 
     fn is_read_only(&self) -> bool {
@@ -324,7 +332,8 @@ impl Client {
         } else {
             self.txn_request(&options)?
         };
-        self.execute_txn(request.json(&txn.json())).await
+        let document = txn.body().to_json();
+        self.execute_txn(request.document(document.into())).await
     }
 
     /// Executes a transaction given in the API's JSON format. The document is sent unchanged, so the cluster
@@ -343,7 +352,8 @@ impl Client {
     /// Executes a transaction that is retried after a lost response, even if the client has write retries
     /// disabled. A late duplicate does nothing.
     pub(crate) async fn retryable_txn(&self, txn: &Txn) -> Result<TxnResponse, Error> {
-        self.execute_txn(ApiRequest::keyed(Method::POST, PATH).json(&txn.json())).await
+        let document = txn.body().to_json();
+        self.execute_txn(ApiRequest::keyed(Method::POST, PATH).document(document.into())).await
     }
 
     fn txn_request(&self, options: &TxnOptions) -> Result<ApiRequest, Error> {

@@ -9,15 +9,13 @@ use std::iter::Peekable;
 
 use actix_web::HttpResponse;
 use bytes::Bytes;
-use kvorum_api::BatchResponse;
+use kvorum_api::{BatchBody, BatchOp, BatchResponse};
 use kvorum_config::{KEY_BYTES_CEILING, Limits};
 use kvorum_core::command::{Op, Txn};
 use kvorum_core::error::Error;
 use kvorum_core::keyspace::KeyRange;
-use serde::Deserialize;
-use utoipa::ToSchema;
 
-use super::op_json::{DeleteBody, PutBody};
+use super::op_json::{into_delete, into_put};
 use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::json_path::JsonPath;
 use crate::network::http::offload::offload;
@@ -32,46 +30,26 @@ const MAX_TXN_BYTES: usize = 1 << 20;
 /// Maximum number of range deletions per transaction, because every later put is checked against each.
 const MAX_RANGES: usize = 64;
 
-/// The writes to execute.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(in crate::network) struct BatchBody {
-    /// The writes, in order.
-    operations: Vec<BatchOp>,
-}
-
-/// One write. Exactly one field must be set.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(in crate::network) struct BatchOp {
-    /// Sets a key.
-    put: Option<Box<PutBody>>,
-    /// Deletes keys.
-    delete: Option<Box<DeleteBody>>,
-}
-
-impl BatchOp {
-    fn into_op(self, path: &JsonPath<'_>, limits: &Limits) -> Result<Op, HttpError> {
-        match (self.put, self.delete) {
-            (Some(put), None) => {
-                let path = path.field("put");
-                let op = put.into_op(&path)?;
-                let value = op.value.as_ref().map_or(0, Bytes::len);
-                check_size(&path, "the key", op.key.len(), limits.max_key_bytes, "max_key_bytes")?;
-                check_size(&path, "the value", value, limits.max_value_bytes, "max_value_bytes")?;
-                ensure_no_previous(op.want_previous, &path)?;
-                Ok(Op::Put(op))
-            }
-            (None, Some(delete)) => {
-                let path = path.field("delete");
-                let op = delete.into_op(&path)?;
-                let key = longest_key(&op.keys);
-                check_size(&path, "the key", key, KEY_BYTES_CEILING, "max_key_bytes")?;
-                ensure_no_previous(op.want_previous, &path)?;
-                Ok(Op::Delete(op))
-            }
-            (None, None) | (Some(_), Some(_)) => Err(path.invalid("must be exactly one of put and delete")),
+fn into_op(body: BatchOp, path: &JsonPath<'_>, limits: &Limits) -> Result<Op, HttpError> {
+    match (body.put, body.delete) {
+        (Some(put), None) => {
+            let path = path.field("put");
+            let op = into_put(*put, &path)?;
+            let value = op.value.as_ref().map_or(0, Bytes::len);
+            check_size(&path, "the key", op.key.len(), limits.max_key_bytes, "max_key_bytes")?;
+            check_size(&path, "the value", value, limits.max_value_bytes, "max_value_bytes")?;
+            ensure_no_previous(op.want_previous, &path)?;
+            Ok(Op::Put(op))
         }
+        (None, Some(delete)) => {
+            let path = path.field("delete");
+            let op = into_delete(*delete, &path)?;
+            let key = longest_key(&op.keys);
+            check_size(&path, "the key", key, KEY_BYTES_CEILING, "max_key_bytes")?;
+            ensure_no_previous(op.want_previous, &path)?;
+            Ok(Op::Delete(op))
+        }
+        (None, None) | (Some(_), Some(_)) => Err(path.invalid("must be exactly one of put and delete")),
     }
 }
 
@@ -139,7 +117,7 @@ pub(in crate::network) async fn batch(mut ctx: HttpRequestContext) -> Result<Htt
     let convert = move || {
         let list = JsonPath::Root.field("operations");
         let convert = |(index, op): (usize, BatchOp)| {
-            op.into_op(&list.item(index), &limits).map_err(|failure| failure.with_detail("operation", index))
+            into_op(op, &list.item(index), &limits).map_err(|failure| failure.with_detail("operation", index))
         };
         let operations = body.operations.into_iter().enumerate().map(convert).collect::<Result<_, _>>()?;
         Ok::<_, HttpError>(split_into_txns(operations, max_txn_ops))

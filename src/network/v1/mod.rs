@@ -12,7 +12,7 @@ pub(super) mod history;
 pub(super) mod kv;
 pub(super) mod lease_details;
 pub(super) mod leases;
-pub(super) mod op_json;
+mod op_json;
 pub(super) mod quotas;
 pub(super) mod stamps;
 pub(super) mod stats;

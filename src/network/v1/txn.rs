@@ -5,16 +5,19 @@
 //! validated by the service layer, which all APIs share.
 
 use actix_web::HttpResponse;
-use kvorum_api::{CompareOperator, MAX_TXN_JSON_DEPTH, SortTarget};
+use kvorum_api::{
+    BytesField, CompareBody, CompareOperator, CompareTarget, GetBody, MAX_TXN_JSON_DEPTH, OpBody, SortTarget,
+    TxnBody,
+};
 use kvorum_core::command::{Compare, MAX_TXN_DEPTH, Op, OpOutcome, Relation, Target, Txn, TxnOutcome};
 use kvorum_core::error::Error;
 use kvorum_core::keyspace::{RangeRequest, RevisionBounds, Sort, SortBy};
 use kvorum_json::Outline;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::kv::Item;
-use super::op_json::{BytesField, DeleteBody, PutBody, object_with_keys};
+use super::op_json::{decode_value, into_delete, into_put, into_range};
 use super::stamps::RetryHeaders;
 use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::json_path::JsonPath;
@@ -25,104 +28,16 @@ use crate::service::{Caller, Consistency};
 
 const EXPECTED: &str = r#"{"then":[{"put":{"key":"k","value":"v"}}]}"#;
 
-/// A transaction.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(in crate::network) struct TxnBody {
-    /// Conditions on the state before the transaction.
-    #[serde(default)]
-    compare: Vec<CompareBody>,
-    /// Operations to execute if all comparisons succeed.
-    #[serde(default)]
-    then: Vec<OpBody>,
-    /// Operations to execute otherwise.
-    #[serde(default, rename = "else")]
-    otherwise: Vec<OpBody>,
-}
-
-object_with_keys! {
-    /// A condition on a key, or on every key in a range. For a missing key, all numeric targets are zero and
-    /// any value comparison fails.
-    CompareBody {
-        /// The attribute of the key to compare.
-        target: CompareTarget,
-        /// The comparison operator, with the key's attribute on the left.
-        relation: CompareOperator,
-        /// The operand for the `value` target, as UTF-8 text.
-        value: Option<String>,
-        /// The operand for the `value` target, in base64.
-        value_base64: Option<String>,
-        /// The operand for all other targets.
-        number: Option<i64>,
+/// Validates and converts the transaction at `path`, whose nesting level is `depth`.
+fn into_txn(body: TxnBody, path: &JsonPath<'_>, depth: usize) -> Result<Txn, HttpError> {
+    if depth > MAX_TXN_DEPTH {
+        return Err(Error::txn_too_deep().into());
     }
-}
-
-/// The attribute of a key to compare.
-#[derive(Debug, Clone, Copy, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub(in crate::network) enum CompareTarget {
-    /// Its value.
-    Value,
-    /// The number of writes since it was created.
-    Version,
-    /// The revision that created it.
-    CreateRevision,
-    /// The revision that last modified it.
-    ModRevision,
-    /// The lease it is attached to.
-    Lease,
-}
-
-/// One operation. Exactly one field must be set.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(in crate::network) struct OpBody {
-    /// Sets a key.
-    put: Option<Box<PutBody>>,
-    /// Deletes keys.
-    delete: Option<Box<DeleteBody>>,
-    /// Reads keys.
-    get: Option<Box<GetBody>>,
-    /// Runs a nested transaction.
-    #[schema(no_recursion)]
-    txn: Option<Box<TxnBody>>,
-}
-
-object_with_keys! {
-    /// Reads a range of keys.
-    GetBody {
-        /// Maximum number of keys to return, at least 1; unlimited if absent.
-        #[schema(minimum = 1)]
-        limit: Option<u64>,
-        /// Read at this historical revision.
-        #[schema(minimum = 1)]
-        revision: Option<i64>,
-        /// Omit the values.
-        #[serde(default)]
-        keys_only: bool,
-        /// Return only the number of keys.
-        #[serde(default)]
-        count_only: bool,
-        /// Sort order, applied before the limit; by key if absent.
-        sort_by: Option<SortTarget>,
-        /// Sort in descending order.
-        #[serde(default)]
-        descending: bool,
-    }
-}
-
-impl TxnBody {
-    /// Validates and converts the transaction at `path`, whose nesting level is `depth`.
-    fn into_txn(self, path: &JsonPath<'_>, depth: usize) -> Result<Txn, HttpError> {
-        if depth > MAX_TXN_DEPTH {
-            return Err(Error::txn_too_deep().into());
-        }
-        Ok(Txn {
-            compares: convert_each(self.compare, &path.field("compare"), CompareBody::into_compare)?,
-            success: convert_each(self.then, &path.field("then"), |op, path| op.into_op(path, depth))?,
-            failure: convert_each(self.otherwise, &path.field("else"), |op, path| op.into_op(path, depth))?,
-        })
-    }
+    Ok(Txn {
+        compares: convert_each(body.compare, &path.field("compare"), into_compare)?,
+        success: convert_each(body.then, &path.field("then"), |op, path| into_op(op, path, depth))?,
+        failure: convert_each(body.otherwise, &path.field("else"), |op, path| into_op(op, path, depth))?,
+    })
 }
 
 /// Converts each element of the array at `path`.
@@ -134,85 +49,77 @@ fn convert_each<T, U>(
     items.into_iter().enumerate().map(|(index, item)| convert(item, &path.item(index))).collect()
 }
 
-impl CompareBody {
-    fn into_compare(mut self, path: &JsonPath<'_>) -> Result<Compare, HttpError> {
-        let keys = self.take_keys().range(path)?;
+fn into_compare(mut body: CompareBody, path: &JsonPath<'_>) -> Result<Compare, HttpError> {
+    let keys = into_range(body.take_keys(), path)?;
 
-        let value = BytesField { text: ("value", self.value), base64: ("value_base64", self.value_base64) };
-        let target = match (self.target, value.bytes(path)?, self.number) {
-            (CompareTarget::Value, Some(value), None) => Target::Value(value),
-            (CompareTarget::Value, _, _) => {
-                return Err(
-                    path.invalid("compares a value, so it needs value or value_base64, and no number")
-                );
-            }
-            (CompareTarget::Version, None, Some(number)) => Target::Version(number),
-            (CompareTarget::CreateRevision, None, Some(number)) => Target::CreateRevision(number),
-            (CompareTarget::ModRevision, None, Some(number)) => Target::ModRevision(number),
-            (CompareTarget::Lease, None, Some(number)) => Target::Lease(number),
-            (
-                CompareTarget::Version
-                | CompareTarget::CreateRevision
-                | CompareTarget::ModRevision
-                | CompareTarget::Lease,
-                _,
-                _,
-            ) => return Err(path.invalid("compares a number, so it needs number, and no value")),
-        };
+    let value = BytesField { text: body.value, base64: body.value_base64 };
+    let target = match (body.target, decode_value(value, path)?, body.number) {
+        (CompareTarget::Value, Some(value), None) => Target::Value(value),
+        (CompareTarget::Value, _, _) => {
+            return Err(path.invalid("compares a value, so it needs value or value_base64, and no number"));
+        }
+        (CompareTarget::Version, None, Some(number)) => Target::Version(number),
+        (CompareTarget::CreateRevision, None, Some(number)) => Target::CreateRevision(number),
+        (CompareTarget::ModRevision, None, Some(number)) => Target::ModRevision(number),
+        (CompareTarget::Lease, None, Some(number)) => Target::Lease(number),
+        (
+            CompareTarget::Version
+            | CompareTarget::CreateRevision
+            | CompareTarget::ModRevision
+            | CompareTarget::Lease,
+            _,
+            _,
+        ) => return Err(path.invalid("compares a number, so it needs number, and no value")),
+    };
 
-        let relation = match self.relation {
-            CompareOperator::Equal => Relation::Equal,
-            CompareOperator::NotEqual => Relation::NotEqual,
-            CompareOperator::Greater => Relation::Greater,
-            CompareOperator::Less => Relation::Less,
-            _ => return Err(path.field("relation").invalid("is not supported")),
-        };
-        Ok(Compare { keys, target, relation })
+    let relation = match body.relation {
+        CompareOperator::Equal => Relation::Equal,
+        CompareOperator::NotEqual => Relation::NotEqual,
+        CompareOperator::Greater => Relation::Greater,
+        CompareOperator::Less => Relation::Less,
+        _ => return Err(path.field("relation").invalid("is not supported")),
+    };
+    Ok(Compare { keys, target, relation })
+}
+
+fn into_op(body: OpBody, path: &JsonPath<'_>, depth: usize) -> Result<Op, HttpError> {
+    match (body.put, body.delete, body.get, body.txn) {
+        (Some(put), None, None, None) => into_put(*put, &path.field("put")).map(Op::Put),
+        (None, Some(delete), None, None) => into_delete(*delete, &path.field("delete")).map(Op::Delete),
+        (None, None, Some(get), None) => into_request(*get, &path.field("get")).map(Op::Range),
+        (None, None, None, Some(txn)) => into_txn(*txn, &path.field("txn"), depth + 1).map(Op::Txn),
+        _ => Err(path.invalid("must be exactly one of put, delete, get and txn")),
     }
 }
 
-impl OpBody {
-    fn into_op(self, path: &JsonPath<'_>, depth: usize) -> Result<Op, HttpError> {
-        match (self.put, self.delete, self.get, self.txn) {
-            (Some(put), None, None, None) => put.into_op(&path.field("put")).map(Op::Put),
-            (None, Some(delete), None, None) => delete.into_op(&path.field("delete")).map(Op::Delete),
-            (None, None, Some(get), None) => get.into_request(&path.field("get")).map(Op::Range),
-            (None, None, None, Some(txn)) => txn.into_txn(&path.field("txn"), depth + 1).map(Op::Txn),
-            _ => Err(path.invalid("must be exactly one of put, delete, get and txn")),
-        }
+fn into_request(mut body: GetBody, path: &JsonPath<'_>) -> Result<RangeRequest, HttpError> {
+    let keys = into_range(body.take_keys(), path)?;
+    if body.limit == Some(0) {
+        return Err(path.field("limit").invalid("must be at least 1; omit it for no limit"));
     }
-}
-
-impl GetBody {
-    fn into_request(mut self, path: &JsonPath<'_>) -> Result<RangeRequest, HttpError> {
-        let keys = self.take_keys().range(path)?;
-        if self.limit == Some(0) {
-            return Err(path.field("limit").invalid("must be at least 1; omit it for no limit"));
-        }
-        if self.revision.is_some_and(|revision| revision < 1) {
-            return Err(path.field("revision").invalid("must be at least 1"));
-        }
-
-        let by = match self.sort_by {
-            None | Some(SortTarget::Key) => SortBy::Key,
-            Some(SortTarget::Version) => SortBy::Version,
-            Some(SortTarget::CreateRevision) => SortBy::CreateRevision,
-            Some(SortTarget::ModRevision) => SortBy::ModRevision,
-            Some(SortTarget::Value) => SortBy::Value,
-            Some(_) => return Err(path.field("sort_by").invalid("is not supported")),
-        };
-        // Keys are read in ascending order, which needs no sort.
-        let sorted = by != SortBy::Key || self.descending;
-        Ok(RangeRequest {
-            keys,
-            at: self.revision,
-            limit: self.limit,
-            sort: sorted.then_some(Sort { by, descending: self.descending, first_only: false }),
-            keys_only: self.keys_only,
-            count_only: self.count_only,
-            revisions: RevisionBounds::default(),
-        })
+    if body.revision.is_some_and(|revision| revision < 1) {
+        return Err(path.field("revision").invalid("must be at least 1"));
     }
+
+    let by = match body.sort_by {
+        None | Some(SortTarget::Key) => SortBy::Key,
+        Some(SortTarget::Version) => SortBy::Version,
+        Some(SortTarget::CreateRevision) => SortBy::CreateRevision,
+        Some(SortTarget::ModRevision) => SortBy::ModRevision,
+        Some(SortTarget::Value) => SortBy::Value,
+        Some(_) => return Err(path.field("sort_by").invalid("is not supported")),
+    };
+    // Keys are read in ascending order, which needs no sort.
+    let sorted = by != SortBy::Key || body.descending;
+    Ok(RangeRequest {
+        keys,
+        at: body.revision,
+        limit: body.limit,
+        sort: sorted.then_some(Sort { by, descending: body.descending, first_only: false }),
+        keys_only: body.keys_only,
+        count_only: body.count_only,
+        revisions: RevisionBounds::default(),
+    })
 }
 
 /// Result of a transaction.
@@ -321,7 +228,7 @@ pub(in crate::network) async fn txn(mut ctx: HttpRequestContext) -> Result<HttpR
 
     let mut permit = ctx.admit().await?;
     let body: TxnBody = ctx.json_of_objects(&mut permit, EXPECTED, size_of::<Op>(), check_outline).await?;
-    let txn = body.into_txn(&JsonPath::Root, 1)?;
+    let txn = into_txn(body, &JsonPath::Root, 1)?;
     let (revision, outcome) = ctx.caller().txn(txn.clone(), idempotency, consistency).await?;
 
     if !outcome_matches(&txn, &outcome) {

@@ -1,5 +1,6 @@
 //! Tests of transaction encoding and of the parsing of each result type.
 
+use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
@@ -65,6 +66,51 @@ async fn txn_encoding_matches_api() {
     });
     assert_eq!(body(&node), expected);
     assert_eq!(node.requests()[0].target, "/v1/txn");
+}
+
+/// Returns what the API expects for `bytes` under `name`, with the `other` fields.
+fn with_bytes(other: Value, name: &str, bytes: &[u8]) -> Value {
+    let Value::Object(mut object) = other else { panic!("not an object") };
+    crate::insert_bytes(&mut object, name, bytes);
+    object.into()
+}
+
+fn any_bytes() -> impl Strategy<Value = Vec<u8>> {
+    prop_oneof![
+        any::<Vec<u8>>(),
+        any::<String>().prop_map(String::into_bytes),
+        "[\\x00-\\x7f]*".prop_map(String::into_bytes)
+    ]
+}
+
+proptest! {
+    #[test]
+    fn txn_encodes_any_bytes_like_a_json_tree(key in any_bytes(), value in any_bytes()) {
+        let txn = Txn::new()
+            .when(Compare::new(&key, Relation::Equal, Target::Value(value.clone().into())))
+            .then(Operation::put(&key, value.clone()))
+            .otherwise(Operation::delete(Range::prefix(&key)));
+        let entry = |other| with_bytes(with_bytes(other, "key", &key), "value", &value);
+        let compare = entry(json!({ "target": "value", "relation": "=" }));
+        let put = entry(json!({}));
+        let delete = with_bytes(json!({}), "prefix", &key);
+        let expected = json!({ "compare": [compare], "then": [{ "put": put }], "else": [{ "delete": delete }] });
+        prop_assert_eq!(&serde_json::from_slice::<Value>(&txn.body().to_json()).unwrap(), &expected);
+        prop_assert_eq!(txn.json(), expected);
+    }
+}
+
+#[test]
+fn txn_encodes_only_the_flags_that_are_set() {
+    assert_eq!(Txn::new().json(), json!({}));
+    let get = Get { range: Range::key("k"), ..Get::default() };
+    for (get, expected) in [
+        (Get { keys_only: true, ..get.clone() }, json!({ "key": "k", "keys_only": true })),
+        (Get { count_only: true, ..get.clone() }, json!({ "key": "k", "count_only": true })),
+        (Get { descending: true, ..get }, json!({ "key": "k", "descending": true })),
+    ] {
+        assert_eq!(Txn::new().then(Operation::Get(get)).json(), json!({ "then": [{ "get": expected }] }));
+    }
 }
 
 #[tokio::test]
