@@ -30,6 +30,8 @@ const MAGIC: [u8; 8] = *b"kvundo1\n";
 const PROGRESS_OFFSET: u64 = 8;
 const HEADER_BYTES: u64 = 32;
 const RECORD_HEADER_BYTES: u64 = 16;
+/// Size of each read and write of the file.
+const BUFFER_BYTES: usize = 64 << 10;
 /// Initial capacity for the body of a record.
 const TYPICAL_BODY_BYTES: usize = 1 << 10;
 /// Number of changes sorted per pass over the file. Each takes 16 bytes of memory.
@@ -89,7 +91,8 @@ impl Draft {
             Some((file, path)) => (Box::new(file), Some(path)),
             None => (Box::new(Cursor::new(Vec::new())), None),
         };
-        let mut draft = Self { out: BufWriter::new(storage), path, size: TxnSize::default() };
+        let mut draft =
+            Self { out: BufWriter::with_capacity(BUFFER_BYTES, storage), path, size: TxnSize::default() };
         draft.append(&[MAGIC, revision.to_be_bytes(), [0; 8], [0; 8]].concat())?;
         Ok(draft)
     }
@@ -136,7 +139,7 @@ impl Draft {
             if let Some(path) = &path {
                 let mut named = create_beside(path)?;
                 storage.rewind()?;
-                io::copy(&mut storage, named.as_file_mut())?;
+                io::copy(&mut BufReader::with_capacity(BUFFER_BYTES, &mut storage), named.as_file_mut())?;
                 named.as_file().sync_all()?;
                 storage = Box::new(named.persist(path)?);
                 sync_parent_dir(path)?;
@@ -222,7 +225,7 @@ impl Plan {
     fn read(mut storage: Box<dyn Storage>, path: Option<PathBuf>) -> io::Result<Self> {
         let length = storage.seek(SeekFrom::End(0))?;
         storage.rewind()?;
-        let mut input = BufReader::new(storage);
+        let mut input = BufReader::with_capacity(BUFFER_BYTES, storage);
         if read_word(&mut input)? != MAGIC {
             return Err(io::Error::other("not an undo plan of this release"));
         }
@@ -242,7 +245,8 @@ impl Plan {
         }
         let Some(rank) = self.window.pop() else { return Ok(None) };
         let (_, length) = self.record_header(rank.1)?;
-        let mut body = Vec::new();
+        // The length may be corrupt, so it does not decide the allocation alone.
+        let mut body = Vec::with_capacity(length.min(BUFFER_BYTES as u64) as usize);
         self.offset += self.input.by_ref().take(length).read_to_end(&mut body)? as u64;
         let (from, to): (Option<Item>, Option<Item>) = serde_json::from_slice(&body)?;
         let key = from.as_ref().or(to.as_ref()).map(|item| item.key.clone());
