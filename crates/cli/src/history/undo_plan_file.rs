@@ -211,6 +211,8 @@ pub(super) struct Plan {
     last: Rank,
     /// The next changes, in reverse order.
     window: Vec<Rank>,
+    /// Whether changes may remain beyond the window.
+    has_more: bool,
 }
 
 impl Plan {
@@ -231,7 +233,16 @@ impl Plan {
         }
         let revision = i64::from_be_bytes(read_word(&mut input)?);
         let last = read_pair(&mut input)?;
-        Ok(Self { input, offset: HEADER_BYTES, length, path, revision, last, window: Vec::new() })
+        Ok(Self {
+            input,
+            offset: HEADER_BYTES,
+            length,
+            path,
+            revision,
+            last,
+            window: Vec::new(),
+            has_more: true,
+        })
     }
 
     /// Returns the next change and its rank, or `None` at the end. The current item has no value.
@@ -240,7 +251,7 @@ impl Plan {
     }
 
     fn read_next(&mut self) -> io::Result<Option<(Rank, Difference)>> {
-        if self.window.is_empty() {
+        if self.window.is_empty() && self.has_more {
             self.sort_window()?;
         }
         let Some(rank) = self.window.pop() else { return Ok(None) };
@@ -269,6 +280,7 @@ impl Plan {
             }
             offset = self.offset.saturating_add(length);
         }
+        self.has_more = lowest.len() == SORT_WINDOW;
         self.window = lowest.into_sorted_vec();
         self.window.reverse();
         Ok(())
