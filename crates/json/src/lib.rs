@@ -8,7 +8,6 @@
 
 mod fields;
 mod outline;
-mod quote;
 mod terse;
 #[cfg(test)]
 mod tests;
@@ -17,7 +16,6 @@ use serde::de::{DeserializeOwned, Error as _};
 
 pub use fields::{Field, Fields};
 pub use outline::Outline;
-pub use quote::push_quoted;
 pub use terse::Terse;
 
 /// Maximum length of a field's name, in bytes of JSON.

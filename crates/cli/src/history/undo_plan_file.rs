@@ -13,10 +13,8 @@ use std::io::{self, BufReader, BufWriter, Cursor, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use kvorum_client::Item;
-use kvorum_json::push_quoted;
+use kvorum_json::Fields;
 use rustix::process::geteuid;
 use tempfile::NamedTempFile;
 
@@ -24,7 +22,7 @@ use super::compare::Difference;
 use super::undo_writer::TxnSize;
 use crate::atomic_file::{private, remove_abandoned, suffixed, sync_parent_dir, temporary};
 use crate::failure::Failure;
-use crate::output::Environment;
+use crate::output::{Environment, item_json};
 
 const MAGIC: [u8; 8] = *b"kvundo1\n";
 const PROGRESS_OFFSET: u64 = 8;
@@ -32,8 +30,6 @@ const HEADER_BYTES: u64 = 32;
 const RECORD_HEADER_BYTES: u64 = 16;
 /// Size of each read and write of the file.
 const BUFFER_BYTES: usize = 64 << 10;
-/// Initial capacity for the body of a record.
-const TYPICAL_BODY_BYTES: usize = 1 << 10;
 /// Number of changes sorted per pass over the file. Each takes 16 bytes of memory.
 const SORT_WINDOW: usize = if cfg!(test) { 2 } else { 1 << 19 };
 
@@ -121,7 +117,7 @@ impl Draft {
         if self.needs_multiple_txns() {
             self.ensure_resumable()?;
         }
-        let body = encode(difference).map_err(|error| unwritable(self.path.as_deref(), &error))?;
+        let body = encode(difference);
         let order = difference.queue_position().map_or(0, |revision| revision.unsigned_abs().max(1));
         self.append(&[order.to_be_bytes(), (body.len() as u64).to_be_bytes()].concat())?;
         self.append(&body)
@@ -151,39 +147,11 @@ impl Draft {
 }
 
 /// Returns the body of the record for `difference`.
-fn encode(Difference { from, to, .. }: &Difference) -> io::Result<Vec<u8>> {
-    let mut body = Vec::with_capacity(TYPICAL_BODY_BYTES);
-    body.push(b'[');
-    encode_item(&mut body, from.as_ref(), None)?;
-    body.push(b',');
-    encode_item(&mut body, to.as_ref(), to.as_ref().and_then(|item| item.value.as_deref()))?;
-    body.push(b']');
-    Ok(body)
-}
-
-/// Appends `item` as the API encodes it, but with `value` in place of its own.
-fn encode_item(body: &mut Vec<u8>, item: Option<&Item>, value: Option<&[u8]>) -> io::Result<()> {
-    let Some(item) = item else { return body.write_all(b"null") };
-    write!(body, r#"{{"create_revision":{}"#, item.create_revision)?;
-    encode_bytes(body, "key", &item.key)?;
-    if let Some(lease) = item.lease {
-        write!(body, r#","lease":{lease}"#)?;
-    }
-    write!(body, r#","mod_revision":{}"#, item.mod_revision)?;
-    if let Some(value) = value {
-        encode_bytes(body, "value", value)?;
-    }
-    write!(body, r#","version":{}}}"#, item.version)
-}
-
-/// Appends a further field: `name` if `bytes` are UTF-8, and otherwise `name_base64`.
-fn encode_bytes(body: &mut Vec<u8>, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let Ok(text) = str::from_utf8(bytes) else {
-        return write!(body, r#","{name}_base64":"{}""#, STANDARD.encode(bytes));
-    };
-    write!(body, r#","{name}":"#)?;
-    push_quoted(body, text);
-    Ok(())
+fn encode(Difference { from, to, .. }: &Difference) -> Vec<u8> {
+    let json = |item: Option<Fields>| item.map_or_else(|| b"null".to_vec(), |item| item.to_vec());
+    let from = json(from.as_ref().map(|item| item_json(item).without(&["value"])));
+    let to = json(to.as_ref().map(item_json));
+    [b"[", &*from, b",", &*to, b"]"].concat()
 }
 
 const DIRECTORY_HINT: &str = "set XDG_STATE_HOME to a writable directory with space for the old values";
@@ -336,10 +304,7 @@ fn read_pair(input: &mut impl Read) -> io::Result<(u64, u64)> {
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
-    use kvorum_client::insert_bytes;
     use kvorum_test_support::assert_encoding;
-    use proptest::prelude::*;
-    use serde_json::{Map, json};
 
     use super::*;
 
@@ -385,40 +350,6 @@ mod tests {
         draft.add(&deleted("a", 9, Some(4))).unwrap();
         let path = draft.save().unwrap().path.unwrap();
         assert_encoding("undo-plan", MAGIC.trim_ascii().escape_ascii(), [fs::read(path).unwrap()]);
-    }
-
-    fn any_item() -> impl Strategy<Value = Option<Item>> {
-        let bytes = || prop_oneof![any::<Vec<u8>>(), "(?s).*|[\\x00-\\x7f]*".prop_map(String::into_bytes)];
-        let fields = (bytes(), prop::option::of(bytes()), any::<[i64; 3]>(), any::<Option<i64>>());
-        prop::option::of(fields.prop_map(|(key, value, [created, modified, version], lease)| {
-            Item::new(key.into(), value.map(Into::into), created, modified, version).with_lease(lease)
-        }))
-    }
-
-    fn tree(item: &Item) -> Map<String, serde_json::Value> {
-        let mut object = Map::new();
-        insert_bytes(&mut object, "key", &item.key);
-        if let Some(value) = &item.value {
-            insert_bytes(&mut object, "value", value);
-        }
-        object.insert("create_revision".to_owned(), item.create_revision.into());
-        object.insert("mod_revision".to_owned(), item.mod_revision.into());
-        object.insert("version".to_owned(), item.version.into());
-        object.extend(item.lease.map(|lease| ("lease".to_owned(), json!(lease))));
-        object
-    }
-
-    proptest! {
-        #[test]
-        fn plan_record_equals_json_tree(from in any_item(), to in any_item()) {
-            let current = from.clone().map(|mut item| {
-                item.value = None;
-                tree(&item)
-            });
-            let expected = json!([current, to.as_ref().map(tree)]).to_string();
-            let body = encode(&Difference { key: "k".into(), from, to }).unwrap();
-            prop_assert_eq!(String::from_utf8(body).unwrap(), expected);
-        }
     }
 
     #[test]
