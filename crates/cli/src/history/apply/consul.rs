@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer as _};
 
-use super::source::{MAX_BYTES, Source};
+use super::source::{MAX_BYTES, Source, too_large};
 use crate::failure::Failure;
 use crate::output::escape;
 
@@ -38,7 +38,7 @@ pub(super) fn read(text: impl BufRead, name: &Path, source: &mut Source) -> Resu
         return Err(rejection);
     }
     if limited.limit() == 0 {
-        return Err(source.too_large());
+        return Err(too_large(&source.origin));
     }
     parsed.map_err(|error| {
         Failure::cannot_read(

@@ -21,6 +21,8 @@ use crate::output::{Io, escape, human_size};
 pub(super) const MAX_BYTES: usize = 256 << 20;
 /// The memory of a key, apart from its name and value.
 const KEY_OVERHEAD_BYTES: usize = 256;
+/// The most keys that fit in the limit.
+pub(super) const MAX_KEYS: usize = MAX_BYTES / KEY_OVERHEAD_BYTES;
 
 /// The keys of a source, under the names that they get in the cluster.
 pub(super) struct Source {
@@ -141,19 +143,9 @@ impl Source {
         if self.values.contains_key(key) || self.leased.contains_key(key) {
             return Err(invalid(format!("the key \"{}\" twice", escape(key))));
         }
-        self.reserve(key.len() + value_bytes)
-    }
 
-    /// Counts an entry of `bytes` towards the limit.
-    pub(super) fn reserve(&mut self, bytes: usize) -> Result<(), Failure> {
-        self.bytes += bytes + KEY_OVERHEAD_BYTES;
-        if self.bytes <= MAX_BYTES { Ok(()) } else { Err(self.too_large()) }
-    }
-
-    pub(super) fn too_large(&self) -> Failure {
-        let message = format!("{} is too large; the limit is {}", self.origin, human_size(MAX_BYTES as u64));
-        Failure::failed("input", message)
-            .hint("apply smaller prefixes one by one; `kvorum import` has no limit, but is not atomic")
+        self.bytes += key.len() + value_bytes + KEY_OVERHEAD_BYTES;
+        if self.bytes <= MAX_BYTES { Ok(()) } else { Err(too_large(&self.origin)) }
     }
 
     /// Returns whether there is no key to copy.
@@ -184,6 +176,12 @@ fn check_separator(prefix: &[u8]) -> Result<(), Failure> {
     let prefix = escape(prefix);
     Err(Failure::usage(format!("the prefix \"{prefix}\" does not end in a separator"))
         .hint(format!("did you mean \"{prefix}/\"?")))
+}
+
+pub(super) fn too_large(origin: &str) -> Failure {
+    let message = format!("{origin} is too large; the limit is {}", human_size(MAX_BYTES as u64));
+    Failure::failed("input", message)
+        .hint("apply smaller prefixes one by one; `kvorum import` has no limit, but is not atomic")
 }
 
 fn not_an_export(failure: Failure, name: &Path) -> Failure {
