@@ -31,7 +31,8 @@ use crate::store::log::timeline::Timeline;
 use crate::tasks::spawn;
 
 /// Limits a request to what the leader should read and propose at once.
-const BATCH_LIMITS: BatchLimits = BatchLimits { eager_writes: 512, writes: 512, bytes: 1 << 20 };
+const BATCH_LIMITS: BatchLimits =
+    BatchLimits { eager_writes: 512, writes: 512, bytes: 1 << 20, lingers: false };
 
 /// How long a deposed leader still has to send its outstanding responses.
 const DEPOSED_LEADER_GRACE: Duration = Duration::from_millis(500);

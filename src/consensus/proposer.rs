@@ -23,7 +23,8 @@ use crate::{Raft, TypeConfig};
 
 /// While one batch is fsynced and replicated, the next accumulates from this node's clients and from
 /// forwarding nodes.
-const BATCH_LIMITS: BatchLimits = BatchLimits { eager_writes: 1_024, writes: 4_096, bytes: 4 << 20 };
+const BATCH_LIMITS: BatchLimits =
+    BatchLimits { eager_writes: 1_024, writes: 4_096, bytes: 4 << 20, lingers: true };
 
 /// Starts the queue that appends writes to the leader's log. On any other node they are rejected.
 pub(super) fn start(

@@ -5,6 +5,9 @@
 //! each write immediately. The next batch normally starts when the previous one completes. It starts earlier
 //! if enough writes have accumulated, or if peer latency makes each batch slow.
 //!
+//! After a batch of many writes, the leader's next one lingers for up to a timer tick. The clients that have just got
+//! their responses, and the writes that followers have held back meanwhile, would otherwise miss it narrowly.
+//!
 //! A write waits at most 20 ms for its batch, unless 16 batches are in flight or the last waits for a connection. It
 //! wakes no thread meanwhile.
 
@@ -26,6 +29,11 @@ use crate::tasks::{self, Handle};
 /// Maximum time for which writes accumulate. Longer than a batch takes with nearby peers, and small compared
 /// with the round trip to peers for which it takes longer.
 const MAX_BATCH_DELAY: Duration = Duration::from_millis(20);
+/// Maximum time for which a batch lingers. Timers fire up to a millisecond late. If the previous batch took less than
+/// this, another costs too little to wait for.
+const MAX_LINGER: Duration = Duration::from_millis(1);
+/// Number of writes in a batch from which the next one lingers. Under a lighter load, latency matters more than CPU.
+const MIN_WRITES_TO_LINGER: usize = 8;
 /// Queue size in bytes above which cancelled writes are purged.
 const PURGE_THRESHOLD_BYTES: usize = 64 << 20;
 /// Approximate memory overhead of a queued write, excluding its proposal.
@@ -49,6 +57,8 @@ pub(super) struct BatchLimits {
     pub(super) writes: usize,
     /// Maximum total proposal bytes, not counting the last write.
     pub(super) bytes: usize,
+    /// Whether a batch under load waits briefly for more writes.
+    pub(super) lingers: bool,
 }
 
 /// Keeps the next batch from starting, until it is passed on or all clones are dropped. Writes thus accumulate in the
@@ -239,6 +249,13 @@ impl Batches {
         }
     }
 
+    /// Waits for `count` writes beyond those that are queued, a large batch, or the time `latest`.
+    async fn linger(&self, count: usize, latest: Instant) {
+        let queued = self.0.state.lock().jobs.len();
+        let wanted = (queued + count).min(self.0.limits.eager_writes);
+        let _ = tokio::time::timeout_at(latest, self.wait_for_writes(wanted)).await;
+    }
+
     /// Waits for `count` writes or a full batch. Returns `false` if the queue is closed and empty.
     async fn wait_for_writes(&self, count: usize) -> bool {
         loop {
@@ -292,11 +309,19 @@ where
     let small_batch_permits = Arc::new(Semaphore::new(1));
     let turns = Arc::new(Semaphore::new(1));
     let mut last_started = Instant::now();
+    let mut last_writes = 0;
 
     loop {
         let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
-        let small_batch_permit =
-            batches.accumulate(&small_batch_permits, last_started + MAX_BATCH_DELAY).await;
+        let latest = last_started + MAX_BATCH_DELAY;
+        let small_batch_permit = batches.accumulate(&small_batch_permits, latest).await;
+
+        // Under load, expect as many new writes as have just completed.
+        let is_busy = last_writes >= MIN_WRITES_TO_LINGER && last_started.elapsed() >= MAX_LINGER;
+        if batches.0.limits.lingers && is_busy && small_batch_permit.is_some() {
+            batches.linger(last_writes, latest.min(Instant::now() + MAX_LINGER)).await;
+        }
+
         if !batches.wait_for_writes(1).await {
             return;
         }
@@ -304,6 +329,7 @@ where
 
         // The batch is empty if all of its writes were cancelled.
         let (proposals, responders) = batches.next();
+        last_writes = proposals.len();
         if proposals.is_empty() {
             continue;
         }
@@ -321,12 +347,15 @@ where
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt as _;
     use kvorum_core::command::{Command, OutcomeResult};
     use tokio::sync::mpsc;
 
     use super::*;
 
-    const WIDE: BatchLimits = BatchLimits { eager_writes: 100, writes: 100, bytes: 1 << 20 };
+    const WIDE: BatchLimits = BatchLimits { eager_writes: 100, writes: 100, bytes: 1 << 20, lingers: true };
 
     type Submitted = mpsc::Receiver<(Vec<Proposal>, Responders, oneshot::Sender<()>)>;
 
@@ -411,6 +440,38 @@ mod tests {
         let (_second, _third) =
             (queue.enqueue(FlowKey::default(), write("b")), queue.enqueue(FlowKey::default(), write("c")));
         assert_eq!(batches.recv().await.unwrap().0, [write("b"), write("c")]);
+    }
+
+    #[tokio::test]
+    async fn linger_ends_with_the_expected_writes_or_a_large_batch() {
+        for (eager_writes, awaited) in [(100, 3), (3, 2)] {
+            let limits = BatchLimits { eager_writes, ..WIDE };
+            let pending = Arc::new(PendingBatch { limits, state: Mutex::default(), notify: Notify::new() });
+            let batches = Batches(Arc::clone(&pending));
+            let queue = WriteQueue { shared: Arc::new(CloseOnDrop(pending)) };
+            let mut writes = vec![queue.enqueue(FlowKey::default(), write("queued")).unwrap()];
+
+            let mut linger = pin!(batches.linger(3, Instant::now() + Duration::from_secs(3_600)));
+            for _ in 0..awaited {
+                assert!(linger.as_mut().now_or_never().is_none());
+                writes.push(queue.enqueue(FlowKey::default(), write("new")).unwrap());
+            }
+            assert!(linger.now_or_never().is_some());
+            assert_eq!(batches.next().0.len(), writes.len());
+        }
+    }
+
+    #[tokio::test]
+    async fn lone_write_after_a_busy_batch_is_submitted() {
+        let (queue, mut batches) = queue(WIDE);
+        let _busy = ["a"; MIN_WRITES_TO_LINGER].map(|key| queue.enqueue(FlowKey::default(), write(key)));
+        let in_flight = batches.recv().await.unwrap();
+        assert_eq!(in_flight.0.len(), MIN_WRITES_TO_LINGER);
+        tokio::time::sleep(MAX_LINGER).await;
+
+        let _lone = queue.enqueue(FlowKey::default(), write("b")).unwrap();
+        drop(in_flight);
+        assert_eq!(batches.recv().await.unwrap().0, [write("b")]);
     }
 
     #[tokio::test]
