@@ -1,7 +1,10 @@
 //! Source checks that run as ordinary tests: module layering, where external crates may be used, leftover
-//! markers, file length and Markdown line width.
+//! markers, file length, Markdown line width and links.
 //!
 //! The source is scanned as text. That suffices for `crate::` paths and crate names, and needs no compiler.
+
+#[path = "tidy/links.rs"]
+mod links;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
