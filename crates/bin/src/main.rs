@@ -604,4 +604,16 @@ mod tests {
         let help = usage::with_help_layout(Cli::command()).render_help().to_string();
         assert!(!help.contains(usage::UNGROUPED), "{help}");
     }
+
+    #[test]
+    fn help_opens_with_daily_commands_and_ends_with_rare_ones() {
+        let help = usage::with_help_layout(Cli::command()).render_help().to_string();
+        let sections: Vec<_> = help.split("\n\n").filter_map(|section| section.split_once(":\n")).collect();
+        let [("Keys", _), .., ("Recovery and maintenance", rare), ("Options", _)] = sections[..] else {
+            panic!("{help}")
+        };
+
+        let names: Vec<_> = rare.lines().filter_map(|line| line.split_whitespace().next()).collect();
+        assert_eq!(names.join(" "), "restore recover unfence bump-revision alarm compact raft-snapshot init");
+    }
 }

@@ -7,35 +7,20 @@ use clap::{Arg, Args as _, Command, Parser};
 
 use crate::args::ClientArgs;
 
-/// Commands grouped by task. Any command missing here is listed under [`UNGROUPED`].
-const GROUPS: [(&str, &[&str]); 8] = [
-    ("Get started", &["local", "setup", "serve", "login", "logout"]),
-    ("Keys", &["put", "get", "del", "ls", "scan", "txn", "watch"]),
+/// Commands grouped by task, from daily work to rare work. Any command missing here is listed under [`UNGROUPED`].
+const GROUPS: [(&str, &[&str]); 9] = [
+    ("Keys", &["put", "get", "del", "ls", "scan", "txn", "watch", "apply", "export", "import"]),
     ("History and undo", &["undo", "history", "diff"]),
     ("Leases and locks", &["lease", "lock", "elect"]),
-    (
-        "Run a cluster",
-        &[
-            "status",
-            "du",
-            "slow",
-            "top",
-            "member",
-            "leader",
-            "upgrade",
-            "alarm",
-            "quota",
-            "compact",
-            "raft-snapshot",
-            "init",
-        ],
-    ),
+    ("Inspect a cluster", &["status", "top", "slow", "du"]),
+    ("Start and connect", &["local", "setup", "serve", "login", "logout"]),
+    ("Manage a cluster", &["backup", "member", "leader", "quota", "upgrade"]),
     ("Users and certificates", &["auth", "user", "role", "cert"]),
-    (
-        "Back up and recover",
-        &["backup", "restore", "recover", "unfence", "bump-revision", "export", "import"],
-    ),
     ("etcd migration and tools", &["migrate", "etcd", "bench", "completions"]),
+    (
+        "Recovery and maintenance",
+        &["restore", "recover", "unfence", "bump-revision", "alarm", "compact", "raft-snapshot", "init"],
+    ),
 ];
 /// Heading for commands without a group. Tests check that it does not appear.
 pub const UNGROUPED: &str = "Other commands";
