@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds all release artifacts into a new directory, DIR. docs/getting-started/install.md lists the files.
+# Builds all release artifacts into a new directory, DIR. docs/releases/releasing.md lists the files.
 #
 #   packaging/release.sh --maintainer 'NAME <ADDRESS>' [--binary FILE] [--arm64-binary FILE] [--fast] DIR
 #

@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Fits a build into the machine's memory. scripts/lib.sh sources this file.
 #
-# One compiler process, for the crate `kvorum`, needs more memory than all others together. Where memory is short,
+# One compiler process, for the crate `kvorum`, needs 4.3 GiB, more than all others together. Where memory is short,
 # that crate is split into more codegen units, which makes the server 4 to 9% slower. BUILD_MEMORY_MIB overrides the
 # detected memory, and CARGO_BUILD_JOBS the number of jobs.
 
