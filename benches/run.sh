@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Benchmarks a local three-node cluster and prints a Markdown report. See benches/README.md.
+# Benchmarks a local three-node cluster and prints a Markdown report. See benches/REPORT.md.
 set -euo pipefail
 
 usage() {

@@ -3,7 +3,7 @@
 
     benches/size.py KVORUM [GB]
 
-GB is the size of the store, 1 by default. The output is a Markdown table, which benches/README.md explains. Checks
+GB is the size of the store, 1 by default. The output is a Markdown table, which benches/REPORT.md explains. Checks
 compare counts and bytes, never times, and a failed check does not stop the run.
 
 Each process runs in its own memory cgroup, and the script is skipped if it cannot create one. The data is in TMPDIR, or

@@ -2,7 +2,7 @@
 # Fits a build into the machine's memory. scripts/lib.sh sources this file.
 #
 # One compiler process, for the crate `kvorum`, needs 4.3 GiB, more than all others together. Where memory is short,
-# that crate is split into more codegen units, which makes the server 4 to 9% slower. BUILD_MEMORY_MIB overrides the
+# that crate is split into more codegen units, which makes the server a little slower. BUILD_MEMORY_MIB overrides the
 # detected memory, and CARGO_BUILD_JOBS the number of jobs.
 
 # What a build with one job needs, in MiB: as Cargo.toml defines it, and with the settings that save memory.
@@ -65,7 +65,7 @@ report_memory() {
         say "warning: this build needs $(needed_memory_mib) MiB of memory, but only $BUILD_MEMORY_MIB MiB are available." \
             "Without swap, the compiler will probably be killed."
     elif saves_memory; then
-        say "with $BUILD_MEMORY_MIB MiB of memory, the build takes longer, and the server uses 4 to 9% more CPU" \
+        say "with $BUILD_MEMORY_MIB MiB of memory, the build takes longer, and the server uses more CPU" \
             "than one built with $FULL_BUILD_MIB MiB"
     fi
 }

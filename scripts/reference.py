@@ -35,7 +35,7 @@ MIN_COMMON = 12
 DOCUMENTED_ELSEWHERE = {
     "serve": "See the [configuration reference](configuration.md).",
     "etcd": "See [Running with etcd's flags](etcd-compatibility.md#running-with-etcds-flags).",
-    "bench": "See `kvorum bench --help` and the [benchmark guide](../../benches/README.md).",
+    "bench": "See `kvorum bench --help` and the [benchmark guide](../../benches/REPORT.md).",
 }
 # These stay stable, because the alerts of 0.1.0 query them.
 FORMERLY_QUERIED_METRICS = {"kvorum_backup_stopped", "kvorum_backup_last_test_restore_failed"}
