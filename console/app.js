@@ -216,6 +216,8 @@ session.promptLogin = async ({ code }) => {
   };
   const reason = code && h('p', loginReason(code));
   login = dialog(t('login.do'), loginNotice, reason, form(t('login.do'), submit, fields));
+  // A login writes nothing, and stays open during navigation.
+  login.isGuarded = false;
 
   // With the quorum back, the nodes can check the token again, so the password is not needed.
   const resume = () => code === 'unchecked_token' && login.close('yes');

@@ -1,7 +1,7 @@
 // DOM helpers, formatters and components. Keys and values are untrusted, so text enters the page only as text nodes.
 
 import { decodeKey, displayKey, encodeKey, nameOf, session, sessionEvents } from './api.js';
-import { language, t } from './i18n.js';
+import { explain, language, t } from './i18n.js';
 
 // Set as properties, because the attribute holds only the initial value.
 const DOM_PROPERTIES = ['value', 'checked', 'selected'];
@@ -270,9 +270,105 @@ export function toast(label, kind = 'quiet') {
   setTimeout(() => node.remove(), kind === 'bad' ? 15_000 : 5_000);
 }
 
-// Opens a modal dialog. `node.closed` resolves to the value passed to `node.close`, or to '' on Escape.
+// Renders an input for names and keys, without autocorrection.
+export const input = (props) =>
+  h('input', { autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false', ...props });
+
+// Renders a labelled control. `control` is an element, or the props of an input.
+export const field = (label, control, hint) =>
+  h('label.field', h('span', label), control instanceof Node ? control : input(control), hint && h('small', hint));
+
+// Actions, forms and dialogs. An action returns an error message, if any, and runs once at a time.
+
+const isPending = (node) => node.hasAttribute('aria-busy');
+
+// Runs the action of a button or form, and returns its error message. The control is marked instead of disabled,
+// because a disabled one loses the focus.
+async function perform(node, action) {
+  node.setAttribute('aria-busy', true);
+  try {
+    return await action();
+  } catch (error) {
+    // An error of the API is a plain object. Any other is a bug.
+    if (error instanceof Error) console.error(error);
+    return explain(error);
+  } finally {
+    node.removeAttribute('aria-busy');
+  }
+}
+
+// The second click of a double click can arrive after the action has finished, or hit a button that has just appeared.
+const isRepeatedClick = (event) => event.detail > 1;
+
+// Renders a button that makes a change, or opens the dialog for one. A failure is shown as a notification.
+export function actionButton(label, action, props) {
+  async function onclick(event) {
+    if (isRepeatedClick(event) || isPending(event.currentTarget)) return;
+    const errorText = await perform(event.currentTarget, action);
+    if (errorText) toast(errorText, 'bad');
+  }
+  return button(label, { ...props, onclick });
+}
+
+// Renders a form whose submit button is labelled `verb`; `kind` is `bad` for irreversible actions. The action `submit`
+// receives the values by name.
+export function form(verb, submit, fields, kind = 'main') {
+  const errorLine = h('p.error', { role: 'alert' });
+
+  async function onsubmit(event) {
+    event.preventDefault();
+    if (isPending(node)) return;
+    errorLine.textContent = '';
+    const errorText = await perform(node, () => submit(Object.fromEntries(new FormData(node))));
+    errorLine.textContent = errorText ?? '';
+    if (errorText && !node.isConnected) toast(errorText, 'bad');
+  }
+
+  // A write cannot be recalled, so its dialog stays open until the result is known.
+  function cancel() {
+    const parent = node.closest('dialog');
+    if (parent.isGuarded && isPending(node)) errorLine.textContent = t('dialog.pending');
+    else parent.close();
+  }
+
+  const cancelButton = button(t('cancel'), { class: 'cancel', onclick: cancel });
+  const actions = h('div.actions', cancelButton, h('button', { class: kind }, verb));
+  const node = h('form', { method: 'post', onsubmit }, fields, errorLine, actions);
+  return node;
+}
+
+// Opens a modal dialog. `node.closed` resolves to the value passed to `node.close`, or to '' if the user cancels. While
+// its form is edited or pending, leaving the page needs a confirmation, unless `node.isGuarded` is cleared.
 export function dialog(title, ...content) {
   const node = h('dialog', { 'aria-label': title }, h('h2', title), content, h('div.toasts', { role: 'status' }));
+  const entries = () =>
+    JSON.stringify(Array.from(node.querySelectorAll('input, select, textarea'), (one) => [one.value, one.checked]));
+  const initial = entries();
+  const isWriting = () => node.isGuarded && node.querySelector('form[aria-busy]') !== null;
+
+  node.isGuarded = node.querySelector('form') !== null;
+  node.hasUnsavedWork = () => isWriting() || (node.isGuarded && entries() !== initial);
+
+  // An accidental Escape must not discard a long text. Browsers allow only one `cancel` in a row to be prevented.
+  node.oncancel = (event) => {
+    if (isWriting() || (node.querySelector('textarea') && node.hasUnsavedWork())) event.preventDefault();
+  };
+  node.onkeydown = (event) => {
+    if (event.key === 'Escape') node.oncancel(event);
+  };
+
+  // Text that is typed during a write would be lost when the dialog closes.
+  node.onbeforeinput = (event) => {
+    if (isWriting()) event.preventDefault();
+  };
+
+  const dropRepeatedClick = (event) => {
+    if (!isRepeatedClick(event) || !event.target.closest('.actions')) return;
+    event.preventDefault();
+    event.stopPropagation();
+  };
+  node.addEventListener('click', dropRepeatedClick, { capture: true });
+
   node.closed = new Promise((resolve) => {
     node.onclose = () => {
       node.remove();
@@ -284,37 +380,36 @@ export function dialog(title, ...content) {
   return node;
 }
 
-// Renders an input for names and keys, without autocorrection.
-export const input = (props) =>
-  h('input', { autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false', ...props });
-
-// Renders a labelled control. `control` is an element, or the props of an input.
-export const field = (label, control, hint) =>
-  h('label.field', h('span', label), control instanceof Node ? control : input(control), hint && h('small', hint));
-
-// Renders a form whose submit button is labelled `verb`; `kind` is `bad` for irreversible actions. `submit` receives
-// the values by name, and returns an error message, if any.
-export function form(verb, submit, fields, kind = 'main') {
-  const errorLine = h('p.error', { role: 'alert' });
-  // The button stays enabled while submitting, because a disabled one loses the focus.
-  let isPending = false;
-
-  async function onsubmit(event) {
-    event.preventDefault();
-    if (isPending) return;
-    isPending = true;
-    errorLine.textContent = '';
-    errorLine.textContent = (await submit(Object.fromEntries(new FormData(node)))) ?? '';
-    isPending = false;
-  }
-
-  const cancel = button(t('cancel'), { class: 'cancel', onclick: () => node.closest('dialog').close() });
-  const actions = h('div.actions', cancel, h('button', { class: kind }, verb));
-  const node = h('form', { method: 'post', onsubmit }, fields, errorLine, actions);
-  return node;
-}
-
-export async function confirmDialog(title, detail, verb, kind) {
-  const node = dialog(title, h('p', detail), form(verb, () => node.close('yes'), [], kind));
+// Asks for a confirmation, and then runs `action`, if given. The dialog stays open while that is pending, and if it
+// fails. Returns whether the user confirmed and the action succeeded.
+export async function confirmDialog(title, detail, verb, kind, action) {
+  const submit = async () => (await action?.()) || node.close('yes');
+  const node = dialog(title, h('p', detail), form(verb, submit, [], kind));
   return (await node.closed) === 'yes';
 }
+
+const unsavedDialogs = () => [...document.querySelectorAll('dialog[open]')].filter((node) => node.hasUnsavedWork());
+
+window.addEventListener('beforeunload', (event) => {
+  if (unsavedDialogs().length) event.preventDefault();
+});
+
+let isAskingToLeave = false;
+// Back cannot be prevented, so this restores the URL before the router sees it, and goes back again if the user agrees.
+window.addEventListener('hashchange', async (event) => {
+  const unsaved = unsavedDialogs();
+  if (!unsaved.length) return;
+  event.stopImmediatePropagation();
+  history.pushState(null, '', event.oldURL);
+  if (isAskingToLeave) return;
+
+  isAskingToLeave = true;
+  const isSent = unsaved.some((node) => node.querySelector('form[aria-busy]'));
+  const detail = t(isSent ? 'dialog.sent' : 'dialog.unsaved');
+  const mayLeave = await confirmDialog(t('dialog.ask'), detail, t('dialog.leave'), 'bad');
+  isAskingToLeave = false;
+  if (!mayLeave) return;
+
+  for (const node of unsaved) node.close();
+  history.back();
+});

@@ -104,6 +104,13 @@ addTexts('login.', {
   expires: ['Logged out in this tab only. A JWT cannot be ended, so it is still valid until {time}.', '仅在此标签页退出了登录。JWT 无法注销，在 {time} 之前仍然有效。'],
   guarded: ['This change requires the cluster secret.', '此变更需要集群密钥。'],
 });
+addTexts('dialog.', {
+  pending: ['The change has been sent and cannot be canceled. Waiting for the result…', '变更已发出，无法取消。正在等待结果…'],
+  ask: ['Leave this page?', '离开此页面？'],
+  unsaved: ['Your unsaved changes will be discarded.', '未保存的修改将被丢弃。'],
+  sent: ['Your change has been sent and may still be applied. If it fails, it is lost.', '变更已发出，仍可能生效。若失败，修改将丢失。'],
+  leave: ['Discard and leave', '放弃并离开'],
+});
 addTexts('own.', {
   some: ['You can read only these keys:', '您只能读取以下键：'],
   none: ['You do not have permission to read any keys. Ask an administrator for a role.', '您无权读取任何键，请向管理员申请角色。'],

@@ -463,10 +463,6 @@ export function show(route, { root, title, signal, keys }) {
       field(t('key.file'), { type: 'file', name: 'file', required: !area }),
     ];
     const node = dialog(labelOf(key) || t('key.new'), form(t('save'), save, fields));
-    // An accidental Escape must not discard edits.
-    node.oncancel = (event) => {
-      if (area && area.value !== text) event.preventDefault();
-    };
 
     const winner = await node.closed;
     if (winner === 'yours') toast(t('value.saved'), 'ok');
