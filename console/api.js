@@ -563,14 +563,29 @@ export async function readableRanges(signal) {
   return [...new Map(ranges.map((one) => [JSON.stringify(one), one])).values()];
 }
 
+// Matches the escape of a byte or of a code point.
+const ESCAPE = /(\\x[\da-fA-F]{2}|\\u\{(?:10|[\da-fA-F])?[\da-fA-F]{1,4}\})/g;
+
 // Formats a name for display, with `\xff` for non-text bytes. Invisible and bidirectional control characters are
-// escaped, so that one key cannot spoof another.
+// escaped, and so is a backslash that would start an escape, so that one key cannot spoof another.
 export function displayKey(name) {
+  const escapeBackslashes = (text) => text.replace(ESCAPE, (escape) => `\\x5c${escape.slice(1)}`);
   let text;
   try {
-    text = decodeURIComponent(name);
+    text = escapeBackslashes(decodeURIComponent(name));
   } catch {
-    text = decodeKey(name).replace(/[^ -~]/g, (char) => `\\x${char.charCodeAt().toString(16).padStart(2, '0')}`);
+    const escapeByte = (char) => `\\x${char.charCodeAt().toString(16).padStart(2, '0')}`;
+    text = escapeBackslashes(decodeKey(name)).replace(/[^ -~]/g, escapeByte);
   }
   return text.replace(/[\p{C}\p{Zl}\p{Zp}]/gu, (char) => `\\u{${char.codePointAt().toString(16)}}`);
+}
+
+// Returns the name for a text that the user has entered. It is the inverse of `displayKey`.
+export function parseName(text) {
+  const parsePart = (part, at) => {
+    const isEscape = at % 2 === 1;
+    if (isEscape && part[1] === 'x') return encodeKey(decodeKey(`%${part.slice(2)}`));
+    return nameOf((isEscape ? String.fromCodePoint(`0x${part.slice(3, -1)}`) : part).toWellFormed());
+  };
+  return text.split(ESCAPE).map(parsePart).join('');
 }

@@ -1,6 +1,6 @@
 // History screen: a diff of two versions of a key, with compare-and-swap restore. Without a key, see `undo.js`.
 
-import { displayKey, get, nameOf, session, sessionEvents } from '../api.js';
+import { displayKey, get, parseName, session, sessionEvents } from '../api.js';
 import { authorOf, button, confirmDialog, field, h, header, input, link, time, toast, update } from '../dom.js';
 import { overview } from '../undo.js';
 import { compare, keyRequest, put, valueBytes } from '../value.js';
@@ -44,7 +44,7 @@ export function show(route, { root, title, signal, keys }) {
   // Aborted on navigation.
   let controller = new AbortController();
 
-  const search = input({ type: 'search', onchange: () => location.assign(link('history', nameOf(search.value))) });
+  const search = input({ type: 'search', onchange: () => location.assign(link('history', parseName(search.value))) });
   const list = h('div');
   const diffView = h('div');
   root.append(header(t('screen.history')), field(t('history.key'), search), list, diffView);

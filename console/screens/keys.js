@@ -1,7 +1,7 @@
 // Keys screen: a lazily loaded tree of keys split at `/`, and the selected key. Keys here are binary strings.
 
 import {
-  decodeKey, displayKey, encodeKey, get, nameOf, prefixEnd, readableRanges, request, session, sessionEvents,
+  decodeKey, displayKey, encodeKey, get, nameOf, parseName, prefixEnd, readableRanges, request, session, sessionEvents,
 } from '../api.js';
 import {
   TARGET, button, code, confirmDialog, copy, count, dialog, empty, field, form, h, header, icon, input, link,
@@ -373,7 +373,7 @@ export function show(route, { root, title, signal, keys }) {
   search.oninput = () => {
     clearTimeout(debounce);
     controller.abort();
-    debounce = setTimeout(() => loadTree(decodeKey(nameOf(search.value)), {}, search.value !== ''), 150);
+    debounce = setTimeout(() => loadTree(decodeKey(parseName(search.value)), {}, search.value !== ''), 150);
   };
 
   // Makes the row at `next` active, and scrolls it into view.
@@ -447,9 +447,9 @@ export function show(route, { root, title, signal, keys }) {
         if (!(await confirmDialog(t('key.invalid'), warning, t('key.anyway'), 'bad'))) return null;
       }
 
-      const { winner, errorText } = await put(key ? encodeKey(key) : nameOf(name), value, { revision, lease });
+      const { winner, errorText } = await put(key ? encodeKey(key) : parseName(name), value, { revision, lease });
       if (!winner) return errorText;
-      key ||= decodeKey(nameOf(name));
+      key ||= decodeKey(parseName(name));
       return node.close(winner);
     }
 
