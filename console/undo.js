@@ -113,7 +113,9 @@ async function hasExpiredLease(item, cache, signal) {
 }
 
 function deletionRow({ revision, time_ms: ms, count: n, prefix: key, prefix_base64: base64, keys, author }) {
-  const shared = decodeKey(nameOf({ key, key_base64: base64 }));
+  // The keys may differ first inside a character.
+  const bytes = decodeKey(nameOf({ key, key_base64: base64 }));
+  const shared = n > 1 ? bytes.replace(/([\xc2-\xf4]|[\xe0-\xf4][\x80-\xbf]|[\xf0-\xf4][\x80-\xbf]{2})$/, '') : bytes;
   const prefix = encodeKey(n > 1 && shared.includes('/') ? shared.slice(0, shared.lastIndexOf('/') + 1) : shared);
   const examples = keys.slice(0, 3).map((one) => displayKey(nameOf(one)));
   const names = examples.join(', ') + (n > 3 ? ', …' : '');
