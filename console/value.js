@@ -1,14 +1,13 @@
 // Value display, diffs and compare-and-swap writes. Values can be large, so they are rendered incrementally.
 
 import { fromBase64, request } from './api.js';
+import { diff } from './diff.js';
 import { button, count, dialog, h } from './dom.js';
 import { addTexts, explain, t } from './i18n.js';
 
-// Beyond this many edits, a diff treats the whole differing range as changed.
-const MAX_EDITS = 1_000;
 // Fields per protobuf message.
 const MAX_FIELDS = 20_000;
-// Characters of a line shown on each side of a difference.
+// Unchanged characters of a line shown on each side of a difference.
 const MAX_CONTEXT = 400;
 
 addTexts('', {
@@ -19,6 +18,7 @@ addTexts('value.', {
   versions: ['Versions', '版本'],
   same: ['{n} unchanged lines', '{n} 行相同'],
   equal: ['Both versions are the same.', '两个版本相同。'],
+  exact: ['Compare without formatting', '不经格式化直接对比'],
   saved: ['Saved', '已保存'],
   other: ['Another client has modified this key', '其他客户端已修改此键'],
   theirs: ['Their version', '对方的版本'],
@@ -255,109 +255,36 @@ export const valueView = (bytes, format) =>
     nodesOf(RENDERERS[format](bytes)),
   );
 
-// Finds the shortest edit script with Myers' algorithm, last edit first. Returns null beyond MAX_EDITS.
-function shortestEdit(isEqual, width, height) {
-  // Index k holds the furthest x on diagonal `k - MAX_EDITS - 1`, and the path to it.
-  const furthest = new Int32Array(2 * MAX_EDITS + 3);
-  const paths = [];
-  for (let edits = 0; edits <= MAX_EDITS; edits += 1) {
-    const low = MAX_EDITS + 1 - edits;
-    const high = MAX_EDITS + 1 + edits;
-    for (let k = low; k <= high; k += 2) {
-      // Extend the path of the neighbouring diagonal that reaches further, by one insertion or deletion.
-      const isInsert = k === low || (k !== high && furthest[k - 1] < furthest[k + 1]);
-      const from = isInsert ? k + 1 : k - 1;
-      const ahead = k - MAX_EDITS - 1;
-      let x = isInsert ? furthest[from] : furthest[from] + 1;
-      const edit = edits && { isInsert, at: isInsert ? x - ahead - 1 : x - 1, before: paths[from] };
-
-      // Equal lines cost no edit.
-      while (x < width && x - ahead < height && isEqual(x, x - ahead)) x += 1;
-      furthest[k] = x;
-      paths[k] = edit;
-      if (x >= width && x - ahead >= height) return edit;
-    }
-  }
-  return null;
+// Omits the middle of a long unchanged text, and with it the halves of any surrogate pair at the cut.
+function shorten(text) {
+  if (text.length <= 2 * MAX_CONTEXT) return text;
+  return `${text.slice(0, MAX_CONTEXT)}…${text.slice(-MAX_CONTEXT)}`.replace(/\p{Cs}/gu, '');
 }
 
-// Returns `{ deleted, inserted }`, with a flag for each line of `old` and of `now`.
-function markEdits(old, now) {
-  // The common start and end need no search.
-  let from = 0;
-  let oldEnd = old.length;
-  let nowEnd = now.length;
-  while (from < oldEnd && from < nowEnd && old[from] === now[from]) from += 1;
-  while (from < oldEnd && from < nowEnd && old[oldEnd - 1] === now[nowEnd - 1]) {
-    oldEnd -= 1;
-    nowEnd -= 1;
-  }
+// Escapes the characters that would make a change invisible.
+const reveal = (text) =>
+  text.replace(/(?![\t ])[\p{C}\p{Z}\p{Default_Ignorable_Code_Point}]/gu, (char) =>
+    char === '\r' ? '\\r' : `\\u{${char.codePointAt().toString(16)}}`,
+  );
 
-  const deleted = new Uint8Array(old.length);
-  const inserted = new Uint8Array(now.length);
-  const lastEdit = shortestEdit((x, y) => old[from + x] === now[from + y], oldEnd - from, nowEnd - from);
-  if (lastEdit === null) {
-    deleted.fill(1, from, oldEnd);
-    inserted.fill(1, from, nowEnd);
-  }
-  for (let edit = lastEdit; edit; edit = edit.before) {
-    const flags = edit.isInsert ? inserted : deleted;
-    flags[from + edit.at] = 1;
-  }
-  return { deleted, inserted };
-}
+// A word is limited in length, so that a change in a long token can be located.
+const wordsOf = (line) => line.match(/[\p{L}\p{M}\p{N}_]{1,40}|./gsu) ?? [];
 
-// Returns a line diff as blocks: `{ same }` or `{ old, now }`.
-function diff(old, now) {
-  const { deleted, inserted } = markEdits(old, now);
+// Renders a line's old and new text, either of which may be missing. What has changed is highlighted, and never cut.
+function changedLine(old, now) {
+  if (now === undefined) return [h('del', reveal(old)), null];
+  if (old === undefined) return [null, h('ins', reveal(now))];
 
-  // Runs of changed lines alternate with runs of equal lines.
-  const blocks = [];
-  let x = 0;
-  let y = 0;
-  while (x < old.length || y < now.length) {
-    const oldStart = x;
-    const nowStart = y;
-    while (deleted[x]) x += 1;
-    while (inserted[y]) y += 1;
-    if (x > oldStart || y > nowStart) blocks.push({ old: old.slice(oldStart, x), now: now.slice(nowStart, y) });
-
-    const sameStart = x;
-    while (x < old.length && !deleted[x] && !inserted[y]) {
-      x += 1;
-      y += 1;
-    }
-    if (x > sameStart) blocks.push({ same: old.slice(sameStart, x) });
-  }
-  return blocks;
-}
-
-const start = (text) => (text.length > MAX_CONTEXT ? `${text.slice(0, MAX_CONTEXT)}…` : text);
-const end = (text) => (text.length > MAX_CONTEXT ? `…${text.slice(-MAX_CONTEXT)}` : text);
-
-const isWordChar = (char) => /\w/.test(char);
-
-// Renders a line, highlighting the words that differ from `other`, if given.
-function lineOf(tag, line, other) {
-  if (other === undefined) return h(tag, start(line));
-
-  // Measure the common start and end, and shorten each to a word boundary.
-  const limit = Math.min(line.length, other.length);
-  let from = 0;
-  let to = 0;
-  while (from < limit && line[from] === other[from]) from += 1;
-  while (from > 0 && isWordChar(line[from - 1])) from -= 1;
-  while (to < limit - from && line.at(-1 - to) === other.at(-1 - to)) to += 1;
-  while (to > 0 && isWordChar(line.at(-to))) to -= 1;
-
-  const till = line.length - to;
-  return h(tag, end(line.slice(0, from)), h('mark', start(line.slice(from, till))), start(line.slice(till)));
+  const blocks = diff(wordsOf(old), wordsOf(now));
+  const partsOf = (side) =>
+    blocks.map((block) => (block.same ? shorten(block.same.join('')) : h('mark', reveal(block[side].join('')))));
+  return [h('del', partsOf('old')), h('ins', partsOf('now'))];
 }
 
 function* rowsOf(blocks) {
   const row = (old, now, props) => h('div.pair', h('pre', old), h('pre', props, now));
   const same = (lines) => {
-    const text = lines.map(start).join('\n');
+    const text = lines.map(shorten).join('\n');
     return row(text, text, { class: 'twin', 'aria-hidden': true });
   };
 
@@ -379,28 +306,43 @@ function* rowsOf(blocks) {
 
     // Split a long change into several rows, so that a page can end inside it.
     const { old, now } = block;
-    for (let from = 0; from < Math.max(old.length, now.length); from += 50) {
-      const side = (tag, lines, others) =>
-        lines.slice(from, from + 50).map((line, index) => lineOf(tag, line, others[from + index]));
-      yield row(side('del', old, now), side('ins', now, old));
+    const length = Math.max(old.length, now.length);
+    for (let from = 0; from < length; from += 50) {
+      const lineAt = (_, index) => changedLine(old[from + index], now[from + index]);
+      const lines = Array.from({ length: Math.min(50, length - from) }, lineAt);
+      yield row(lines.map(([deleted]) => deleted), lines.map(([, inserted]) => inserted));
     }
   }
 }
+
+// Renders the changed lines of two values in a format. Returns null if there are none.
+function changesOf(old, now, format) {
+  const blocks = diff(linesOf(old, format), linesOf(now, format));
+  return blocks.some((block) => block.old) ? paginate(h('div', { tabindex: -1 }), rowsOf(blocks)) : null;
+}
+
+// Renders the title of a diff's side. It is marked like its lines, because a phone shows the sides below each other.
+export const sideTitle = (label) => h('strong.side', label);
 
 // Renders a side-by-side diff of two titled values. A null value is an absent key.
 export function compare([oldTitle, old], [nowTitle, now]) {
   const formats = new Set([old, now].filter(Boolean).map(detectFormat));
   const plain = formats.has('binary') || formats.has('Kubernetes') ? 'binary' : 'text';
+  const [format] = formats.size === 1 ? formats : [plain];
+  const exactChanges = () => changesOf(old, now, plain) ?? h('p', t('value.equal'));
 
-  let rows = h('p', t('value.equal'));
-  // Fall back to the plain format: pretty-printing can hide differences, such as whitespace.
-  for (const format of formats.size === 1 ? [...formats, plain] : [plain]) {
-    const blocks = diff(linesOf(old, format), linesOf(now, format));
-    if (!blocks.some((block) => block.old)) continue;
-    rows = paginate(h('div', { tabindex: -1 }), rowsOf(blocks));
-    break;
-  }
-  return h('div.diff', h('div.pair', h('div', oldTitle), h('div', nowTitle)), rows);
+  // Pretty-printing can hide differences, such as whitespace, so the exact ones are offered too.
+  const pretty = format !== plain && changesOf(old, now, format);
+  const showExact = ({ target }) => rows.replaceChildren(target.checked ? exactChanges() : pretty);
+  const checkbox = h('input', { type: 'checkbox', onchange: showExact });
+  const rows = h('div', pretty || exactChanges());
+
+  return h(
+    'div.diff',
+    h('div.pair', h('div', oldTitle), h('div', nowTitle)),
+    rows,
+    pretty && old && now && h('p', h('label', checkbox, ' ', t('value.exact'))),
+  );
 }
 
 // Reading and writing keys.
@@ -434,7 +376,7 @@ function resolveConflict(theirs, bytes) {
     button(t(`value.${label}`), { class: kind, onclick: () => node.close(choice) });
   const node = dialog(
     t('value.other'),
-    compare([t(theirs ? 'value.theirs' : 'value.gone'), theirs], [t('value.yours'), bytes]),
+    compare([sideTitle(t(theirs ? 'value.theirs' : 'value.gone')), theirs], [sideTitle(t('value.yours')), bytes]),
     h(
       'div.actions',
       choiceButton('back', ''),
