@@ -217,7 +217,12 @@ export function table(label, columns, rows) {
 // Copies text through a selection, because `navigator.clipboard` is unavailable without TLS.
 export function copy(text) {
   const focused = document.activeElement;
-  const area = h('textarea.away', { value: text });
+  // The textarea itself would normalize line endings.
+  const oncopy = (event) => {
+    event.clipboardData.setData('text/plain', text);
+    event.preventDefault();
+  };
+  const area = h('textarea.away', { value: text, oncopy });
   (focused.closest('dialog[open]') ?? document.body).append(area);
   area.select();
   const ok = document.execCommand('copy');

@@ -1,9 +1,9 @@
-// Value display, diffs and compare-and-swap writes. Values can be large, so they are rendered incrementally.
+// Reads, displays and compares values. Values can be large, so they are rendered incrementally.
 
-import { fromBase64, request } from './api.js';
+import { decodeKey, displayKey, encodeKey, fromBase64, request } from './api.js';
 import { diff } from './diff.js';
-import { button, count, dialog, h } from './dom.js';
-import { addTexts, explain, t } from './i18n.js';
+import { button, copy, count, h } from './dom.js';
+import { addTexts, t } from './i18n.js';
 
 // Fields per protobuf message.
 const MAX_FIELDS = 20_000;
@@ -20,13 +20,9 @@ addTexts('value.', {
   equal: ['Both versions are the same.', '两个版本相同。'],
   exact: ['Compare without formatting', '不经格式化直接对比'],
   saved: ['Saved', '已保存'],
-  other: ['Another client has modified this key', '其他客户端已修改此键'],
-  theirs: ['Their version', '对方的版本'],
-  gone: ['They deleted the key', '对方已删除此键'],
-  yours: ['Your version', '您的版本'],
-  back: ['Continue editing', '继续编辑'],
-  keep: ['Keep theirs', '保留对方的'],
-  over: ['Overwrite theirs', '覆盖对方的'],
+  show: ['Show value', '显示值'],
+  copy: ['Copy value', '复制值'],
+  download: ['Download', '下载'],
 });
 addTexts('error.', {
   misnamed: ['Browsers cannot request a key with this name; use kvorum get', '浏览器无法请求此名称的键，请使用 kvorum get'],
@@ -255,6 +251,21 @@ export const valueView = (bytes, format) =>
     nodesOf(RENDERERS[format](bytes)),
   );
 
+function download(name, bytes) {
+  const href = URL.createObjectURL(new Blob([bytes]));
+  h('a', { href, download: displayKey(encodeKey(decodeKey(name).split('/').at(-1))) || 'value' }).click();
+  setTimeout(() => URL.revokeObjectURL(href), 60_000);
+}
+
+// Renders the buttons that copy and download a key's value.
+export function exportButtons(name, bytes) {
+  const text = decodeText(bytes);
+  return [
+    text !== null && button(t('value.copy'), { onclick: () => copy(text) }),
+    button(t('value.download'), { onclick: () => download(name, bytes) }),
+  ];
+}
+
 // Omits the middle of a long unchanged text, and with it the halves of any surrogate pair at the cut.
 function shorten(text) {
   if (text.length <= 2 * MAX_CONTEXT) return text;
@@ -345,7 +356,7 @@ export function compare([oldTitle, old], [nowTitle, now]) {
   );
 }
 
-// Reading and writing keys.
+// Reading keys.
 
 // Requests `/v1/kv` or `/v1/history` for a key. Browsers strip the segments `.` and `..` from paths.
 export function keyRequest(method, endpoint, name, query, options) {
@@ -368,42 +379,4 @@ export async function readKey(name, signal) {
     version: header('Version'),
     lease: header('Lease'),
   };
-}
-
-// Asks the user which of two conflicting values to keep.
-function resolveConflict(theirs, bytes) {
-  const choiceButton = (label, choice, kind) =>
-    button(t(`value.${label}`), { class: kind, onclick: () => node.close(choice) });
-  const node = dialog(
-    t('value.other'),
-    compare([sideTitle(t(theirs ? 'value.theirs' : 'value.gone')), theirs], [sideTitle(t('value.yours')), bytes]),
-    h(
-      'div.actions',
-      choiceButton('back', ''),
-      choiceButton('keep', 'theirs', 'main'),
-      choiceButton('over', 'yours', 'bad'),
-    ),
-  );
-  return node.closed;
-}
-
-// Writes a value if the key is still at the expected revision, or else lets the user resolve the conflict. Returns `{
-// winner }` (`yours`, `theirs`, or '' to continue editing), or `{ errorText }`.
-export async function put(name, bytes, expected) {
-  for (;;) {
-    const { revision, lease } = expected;
-    // A put without the lease would detach the key from it.
-    const { ok, error } = await keyRequest('PUT', 'kv', name, lease ? `lease=${lease}` : '', {
-      body: bytes,
-      headers: revision ? { 'If-Match': `"${revision}"` } : { 'If-None-Match': '*' },
-    });
-    if (ok) return { winner: 'yours' };
-    if (error.code !== 'condition_failed') return { errorText: explain(error) };
-
-    // Another client wrote the key. If the user overwrites that version, the next attempt expects it.
-    expected = await readKey(name);
-    if (expected.error) return { errorText: explain(expected.error) };
-    const winner = await resolveConflict(expected.bytes, bytes);
-    if (winner !== 'yours') return { winner };
-  }
 }

@@ -1,9 +1,12 @@
 // History screen: a diff of two versions of a key, with compare-and-swap restore. Without a key, see `undo.js`.
 
-import { displayKey, get, parseName, session, sessionEvents } from '../api.js';
-import { authorOf, button, confirmDialog, field, h, header, input, link, time, toast, update } from '../dom.js';
+import { displayKey, parseName, session, sessionEvents } from '../api.js';
+import {
+  actionButton, authorOf, button, confirmDialog, dialog, field, h, header, input, link, time, toast, update,
+} from '../dom.js';
 import { overview } from '../undo.js';
-import { compare, keyRequest, put, valueBytes } from '../value.js';
+import { compare, detectFormat, exportButtons, keyRequest, sideTitle, valueBytes, valueView } from '../value.js';
+import { leaseToRecreate, put } from '../write.js';
 import { addTexts, explain, t } from '../i18n.js';
 
 addTexts('history.', {
@@ -11,10 +14,9 @@ addTexts('history.', {
   nothing: ['No earlier version', '没有更早的版本'],
   key: ['Look up a key', '查找键'],
   none: ['This key has no history.', '该键没有历史。'],
-  undo: ['Restore this version', '恢复此版本'],
+  compacted: ['Revision {revision} has been compacted, so its value is no longer available.', '修订号 {revision} 已被压缩，其值已无法获取。'],
+  undo: ['Restore revision {revision}', '恢复修订号 {revision}'],
   restore: ['Restore', '恢复'],
-  leased: ['This key had a lease and may be a lock that was released. If you restore it, the client that owns the lease holds the lock again, or waits for it.', '该键曾带有租约，可能是已释放的锁。恢复后，租约所属的客户端将再次持有或等待该锁。'],
-  ended: ['The lease of this key has expired. The key will be restored without a lease and never expire; if it is a lock, no client can acquire it.', '该键的租约已过期。恢复后不带租约，永不过期；如果它是锁，任何客户端都无法再获取该锁。'],
 });
 
 function kindOf({ type, version }) {
@@ -33,14 +35,21 @@ function titleOf(version) {
   return parts.filter(Boolean).join(' · ');
 }
 
+// Opens a dialog with the whole value of a version.
+function showValue(version, bytes) {
+  const close = button(t('close'), { onclick: () => node.close() });
+  const node = dialog(titleOf(version), valueView(bytes, detectFormat(bytes)), h('div.actions', close));
+}
+
 export function show(route, { root, title, signal, keys }) {
   // The key's name, and its listed versions, newest first.
   let name;
   let versions;
-  // The two versions being compared, and their values.
+  // The two selected versions.
   let now;
   let old;
-  let cache;
+  // What the diff shows: `{ key, newest, values }`, with a value for each of the two versions.
+  let shown;
   // Aborted on navigation.
   let controller = new AbortController();
 
@@ -49,23 +58,39 @@ export function show(route, { root, title, signal, keys }) {
   const diffView = h('div');
   root.append(header(t('screen.history')), field(t('history.key'), search), list, diffView);
 
-  async function read(query) {
-    const { data, error } = await keyRequest('GET', 'history', name, query, { signal });
-    if (error && !signal.aborted) update(diffView, h('p.error', { role: 'alert' }, explain(error)));
-    return data;
+  const read = (query) => keyRequest('GET', 'history', name, query, { signal });
+
+  // Replaces the diff with a message.
+  function showMessage(...content) {
+    shown = null;
+    diffView.replaceChildren(...content);
   }
+
+  const showError = (error) =>
+    showMessage(h('p.error', { role: 'alert' }, explain(error)), button(t('reload'), { onclick: () => load() }));
 
   // Loads the versions before a revision, or reloads from the newest.
   async function load(before) {
     const requested = name;
-    const data = await read(`keys_only=true${before ? `&before=${before}` : ''}`);
-    if (!data || requested !== name) return;
+    const listed = versions;
+    const { data, error } = await read(`keys_only=true${before ? `&before=${before}` : ''}`);
+    // A page extends only the list for which it was requested.
+    if (signal.aborted || requested !== name || (before && listed !== versions)) return;
+    if (error) {
+      showError(error);
+      return;
+    }
 
     versions = before ? [...versions, ...data.versions] : data.versions;
     versions.hasMore = data.more;
-    if (before) draw();
-    else if (versions.length) select(versions[0]);
-    else update(diffView, h('p', t('history.none')));
+    if (before) {
+      draw();
+    } else if (versions.length) {
+      await select(versions[0]);
+    } else {
+      update(list);
+      showMessage(h('p', t('history.none')));
+    }
   }
 
   // Renders a selector of versions, followed by the options `others`.
@@ -86,62 +111,87 @@ export function show(route, { root, title, signal, keys }) {
     update(list, h('div.pair', oldPicker, h('div', nowPicker, more)));
   }
 
+  // Returns a version's value as `{ bytes }`, which are null for a deletion, or else `{ error }`.
+  async function readValue(version) {
+    if (version?.type !== 'put') return { bytes: null };
+    if (shown?.values.has(version)) return { bytes: shown.values.get(version) };
+
+    const { revision } = version;
+    const { data, error } = await read(`limit=1&before=${revision + 1}`);
+    if (error) return { error };
+    if (data.versions[0]?.revision === revision) return { bytes: valueBytes(data.versions[0]) };
+    return { error: { message: t('history.compacted', { revision }) } };
+  }
+
   // Compares a version with `other`, or by default with its predecessor.
   async function select(version, other) {
-    // The predecessor of the last listed version is on the next page.
-    if (other === undefined && versions.hasMore && version === versions.at(-1)) await load(version.revision);
+    // Withdraw the old diff, whose button would restore a version that is no longer selected.
     now = version;
+    diffView.querySelector('.diff')?.setAttribute('inert', '');
+
+    // The predecessor of the last listed version is on the next page.
+    const needsPage = () => other === undefined && versions.hasMore && version === versions.at(-1);
+    if (needsPage()) await load(version.revision);
+    if (now !== version || needsPage()) return;
+
     old = other === undefined ? versions[versions.indexOf(version) + 1] : other;
     const selected = [old, now];
     draw();
 
-    // Disable the old diff, whose buttons would restore the previously selected versions.
-    diffView.querySelector('.diff')?.setAttribute('inert', '');
+    const results = await Promise.all(selected.map(readValue));
+    if (signal.aborted || selected[0] !== old || selected[1] !== now) return;
+    const failure = results.findLast(({ error }) => error);
+    if (failure) {
+      showError(failure.error);
+      return;
+    }
 
-    // The newest version up to a revision is the one at that revision, even after a compaction.
-    const values = await Promise.all(
-      selected.map(
-        async (one) => one && (cache.get(one) ?? (await read(`limit=1&before=${one.revision + 1}`))?.versions[0]),
-      ),
-    );
-
-    const isSuperseded = selected[0] !== old || selected[1] !== now;
-    const hasFailed = selected.some((one, at) => one && !values[at]);
-    if (isSuperseded || hasFailed) return;
-    cache = new Map(selected.map((one, at) => [one, values[at]]));
+    shown = { key: name, newest: versions[0], values: new Map(selected.map((one, at) => [one, results[at].bytes])) };
     renderDiff();
   }
 
-  // Returns one side of the diff: the button that restores the version, if it can be restored, and its value.
-  function sideOf(version) {
-    const bytes = valueBytes(cache.get(version) || undefined);
-    const canRestore = session.writing && bytes && version !== versions[0];
-    return [canRestore && button(t('history.undo'), { onclick: () => restore(version, bytes) }), bytes];
+  // Returns one side of the diff: its title with its buttons, and its value.
+  function sideOf(version, canRestore) {
+    if (!version) return [sideTitle(t('history.nothing')), null];
+
+    const { key, newest, values } = shown;
+    const bytes = values.get(version);
+    const restoreVersion = () => restore(key, version, bytes, newest);
+    const actions = bytes && [
+      canRestore && actionButton(t('history.undo', version), restoreVersion, { class: 'main' }),
+      button(t('value.show'), { onclick: () => showValue(version, bytes) }),
+      exportButtons(key, bytes),
+    ];
+    const group = actions && h('div.actions', { role: 'group', 'aria-label': t('revision', version) }, actions);
+    return [[sideTitle(titleOf(version)), group], bytes];
   }
 
   function renderDiff() {
-    if (!cache.has(now)) return;
+    if (!shown?.values.has(now) || !shown.values.has(old)) return;
+
+    // There is one Restore button: for the selected version or, if that is current or a deletion, for the other.
+    const restorable = session.writing && [now, old].find((one) => one?.type === 'put' && one !== shown.newest);
+    const oldSide = sideOf(old, old === restorable && old !== now);
     // Replace instead of patching: a diff renders incrementally, and must not mix with the previous one.
-    diffView.replaceChildren(compare(sideOf(old), sideOf(now)));
+    diffView.replaceChildren(compare(oldSide, sideOf(now, now === restorable)));
   }
 
-  async function restore({ lease }, bytes) {
-    const key = name;
-    const [newest] = versions;
-    const expected = newest.type === 'put' ? newest : { revision: 0, lease };
+  // Writes the value of `version`, unless the key has changed since `newest`.
+  async function restore(key, version, bytes, newest) {
+    let expected = newest;
 
     // A deleted key that had a lease may be a lock, so recreating it needs confirmation.
-    if (expected !== newest && lease) {
-      const isExpired = (await get(`/v1/leases/${lease}`)).error?.code === 'lease_not_found';
-      const warning = t(isExpired ? 'history.ended' : 'history.leased');
-      if (!(await confirmDialog(t('history.undo'), warning, t('history.restore'), 'bad'))) return;
-      if (isExpired) expected.lease = null;
+    if (newest.type === 'delete') {
+      const { lease, warning } = await leaseToRecreate(version.lease);
+      const label = t('history.undo', version);
+      if (warning && !(await confirmDialog(label, warning, t('history.restore'), 'bad'))) return null;
+      expected = { revision: 0, lease };
     }
 
     const { winner, errorText } = await put(key, bytes, expected);
-    if (errorText) toast(errorText, 'bad');
-    else if (winner === 'yours') toast(t('value.saved'), 'ok');
-    if (winner) load();
+    if (winner === 'yours') toast(t('value.saved'), 'ok');
+    if (winner && key === name) await load();
+    return errorText;
   }
 
   function navigate(next) {
@@ -152,7 +202,7 @@ export function show(route, { root, title, signal, keys }) {
     versions = [];
     now = null;
     old = null;
-    cache = new Map();
+    shown = null;
 
     search.value = displayKey(name);
     title(displayKey(name) || t('screen.history'));

@@ -4,11 +4,12 @@ import {
   decodeKey, displayKey, encodeKey, get, nameOf, parseName, prefixEnd, readableRanges, request, session, sessionEvents,
 } from '../api.js';
 import {
-  TARGET, button, code, confirmDialog, copy, count, dialog, empty, field, form, h, header, icon, input, link,
-  rangeLinks, size, time, toast, update,
+  TARGET, actionButton, button, code, confirmDialog, count, empty, field, h, header, icon, input, link, rangeLinks,
+  size, time, toast, update,
 } from '../dom.js';
+import { editKey } from '../editor.js';
 import { showUsage } from '../usage.js';
-import { decodeText, detectFormat, encodeText, indent, jsonError, put, readKey, valueView } from '../value.js';
+import { detectFormat, exportButtons, readKey, valueView } from '../value.js';
 import { addTexts, explain, t } from '../i18n.js';
 
 // Entries in a level's first request.
@@ -35,15 +36,7 @@ addTexts('key.', {
   tree: ['Hide sizes', '隐藏大小'],
   path: ['Path', '路径'],
   absent: ['This key does not exist. If it was deleted, its history shows the earlier values.', '该键不存在。若曾存在，可在历史中查看其内容。'],
-  new: ['New key', '新建键'],
   edit: ['Edit', '编辑'],
-  file: ['Or load the value from a file', '或从文件读取值'],
-  indent: ['Indent JSON', '缩进 JSON'],
-  invalid: ['The new value is not valid JSON', '新值不是有效的 JSON'],
-  breaks: ['The current value is JSON, so its clients may fail to read the new one.', '当前值是 JSON，客户端可能无法读取新值。'],
-  anyway: ['Save anyway', '仍然保存'],
-  copy: ['Copy value', '复制值'],
-  download: ['Download', '下载'],
   sure: ['Delete {key}? It can be restored until its history is compacted.', '删除 {key}？在历史保留期间可以恢复。'],
 });
 
@@ -111,14 +104,6 @@ async function* keysIn(ranges, signal) {
       next = data.more && `cursor=${encodeURIComponent(data.cursor)}`;
     }
   }
-}
-
-// Values.
-
-function download(key, bytes) {
-  const href = URL.createObjectURL(new Blob([bytes]));
-  h('a', { href, download: labelOf(key.slice(dirOf(key).length)) || 'value' }).click();
-  setTimeout(() => URL.revokeObjectURL(href), 60_000);
 }
 
 // Whether sizes replace the tree. Measuring them reads all keys, so a reload of the page turns this off.
@@ -412,69 +397,49 @@ export function show(route, { root, title, signal, keys }) {
 
   const entryOf = (key) => rows.find(({ kind, path }) => kind === 'key' && path === key);
 
-  async function remove() {
-    const { key, revision } = found;
-    if (!(await confirmDialog(t('delete'), t('key.sure', { key: labelOf(key) }), t('delete'), 'bad'))) return;
+  function refreshSizes() {
+    if (hasSizes()) showUsage(sizes, treePrefix, restart());
+  }
 
-    // Delete only the version that the user has seen.
-    const { error } = await request('DELETE', `/v1/kv/${encodeKey(key)}`, { headers: { 'If-Match': `"${revision}"` } });
-    if (error) {
-      toast(error.code === 'condition_failed' ? t('value.other') : explain(error), 'bad');
-    } else {
+  // Deletes a key, unless it has changed since the version that the user has seen.
+  async function remove({ key, revision }) {
+    let isChanged = false;
+    async function send() {
+      const headers = { 'If-Match': `"${revision}"` };
+      const { error } = await request('DELETE', `/v1/kv/${encodeKey(key)}`, { headers });
+      isChanged = error?.code === 'condition_failed';
+      return error && !isChanged ? explain(error) : null;
+    }
+
+    const isDone = await confirmDialog(t('delete'), t('key.sure', { key: labelOf(key) }), t('delete'), 'bad', send);
+    if (isChanged) toast(t('conflict.title'), 'bad');
+    if (signal.aborted) return;
+
+    if (isDone && !isChanged) {
       const entry = entryOf(key);
       entry?.level.entries.splice(entry.at, 1);
       renderTree();
-      if (hasSizes()) showUsage(sizes, treePrefix, restart());
+      refreshSizes();
       tree.focus({ preventScroll: true });
     }
     if (selected === key) open(key);
   }
 
-  // Opens the editor for a key, or for a new key if `key` is empty.
-  async function edit(key) {
-    const { bytes = null, revision = 0, lease } = key ? found : {};
-    const text = bytes ? decodeText(bytes) : '';
-    // A textarea normalizes line endings, which would silently change the value.
-    const area = text?.includes('\r') === false && h('textarea.edit', { rows: 18, spellcheck: 'false', value: text });
+  // Opens the editor for a version of a key, or by default for a new key.
+  async function edit(version = { key: '', bytes: null, revision: 0 }) {
+    const saved = decodeKey(await editKey(encodeKey(version.key), version, encodeKey(dirOf(treePrefix))));
+    if (!saved || signal.aborted) return;
 
-    async function save({ name, file }) {
-      const value = file.name || !area ? new Uint8Array(await file.arrayBuffer()) : encodeText(area.value);
-
-      // Replacing JSON with something else is probably a typing error.
-      const problem = bytes && detectFormat(bytes) === 'JSON' && jsonError(value);
-      if (problem) {
-        const warning = [t('key.breaks'), h('code.reason', problem)];
-        if (!(await confirmDialog(t('key.invalid'), warning, t('key.anyway'), 'bad'))) return null;
-      }
-
-      const { winner, errorText } = await put(key ? encodeKey(key) : parseName(name), value, { revision, lease });
-      if (!winner) return errorText;
-      key ||= decodeKey(parseName(name));
-      return node.close(winner);
-    }
-
-    const indentValue = () => {
-      area.value = indent(area.value);
-    };
-    const fields = [
-      !key && field(t('key'), { name: 'name', required: true, value: labelOf(dirOf(treePrefix)) }),
-      area && field(t('value'), area),
-      area && key && view.form === 'JSON' && button(t('key.indent'), { onclick: indentValue }),
-      field(t('key.file'), { type: 'file', name: 'file', required: !area }),
-    ];
-    const node = dialog(labelOf(key) || t('key.new'), form(t('save'), save, fields));
-
-    const winner = await node.closed;
-    if (winner === 'yours') toast(t('value.saved'), 'ok');
-    if (winner && key === selected) go(key);
-    else if (winner) location.assign(link('keys', encodeKey(key)));
+    refreshSizes();
+    if (saved === selected) go(saved);
+    else location.assign(link('keys', encodeKey(saved)));
   }
 
   const historyLink = (key) => h('a', { href: link('history', encodeKey(key)) }, t('screen.history'));
 
-  function absentView(key) {
-    const create = session.writing && button(t('key.new'), { onclick: () => edit(key) });
-    return [h('p', t('key.absent')), h('div.actions', historyLink(key), create)];
+  function absentView(version) {
+    const create = session.writing && actionButton(t('editor.new'), () => edit(version));
+    return [h('p', t('key.absent')), h('div.actions', historyLink(version.key), create)];
   }
 
   function factsView({ key, bytes, revision, created, version, lease }) {
@@ -489,29 +454,27 @@ export function show(route, { root, title, signal, keys }) {
     );
   }
 
-  function actionsView({ key, bytes }) {
-    const text = decodeText(bytes);
+  function actionsView(version) {
     return h(
       'div.actions',
       session.writing && [
-        button(t('key.edit'), { class: 'main', onclick: () => edit(key) }),
-        button(t('delete'), { onclick: remove }),
+        actionButton(t('key.edit'), () => edit(version), { class: 'main' }),
+        actionButton(t('delete'), () => remove(version)),
       ],
-      text !== null && button(t('key.copy'), { onclick: () => copy(text) }),
-      button(t('key.download'), { onclick: () => download(key, bytes) }),
+      exportButtons(encodeKey(version.key), version.bytes),
     );
   }
 
   function renderDetail() {
     const sizesButton = button(t(wantsSizes ? 'key.tree' : 'key.sizes'), { onclick: toggleSizes });
-    const newButton = session.writing && button(t('key.new'), { onclick: () => edit('') });
+    const newButton = session.writing && actionButton(t('editor.new'), () => edit());
     update(heading, header(t('screen.keys'), null, sizesButton, newButton));
 
     const { key, error, bytes } = found;
     const name = h('h2.name', { 'aria-live': 'polite' }, labelOf(key));
     if (error) update(detail, name, h('p.error', explain(error)));
     else if (bytes) update(detail, name, factsView(found), actionsView(found), view.node);
-    else if (key && !key.endsWith('/')) update(detail, name, absentView(key));
+    else if (key && !key.endsWith('/')) update(detail, name, absentView(found));
     else update(detail);
   }
 

@@ -53,6 +53,7 @@ static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
         "chart.js",
         "diff.js",
         "dom.js",
+        "editor.js",
         "icons.svg",
         "index.html",
         "screens/backups.js",
@@ -68,6 +69,7 @@ static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
         "undo.js",
         "usage.js",
         "value.js",
+        "write.js",
         "i18n.js",
     ];
     files.map(|(path, content)| File { path, content, hash: XxHash3_64::oneshot(content) }).into()

@@ -16,6 +16,9 @@ after(() => cluster.stop());
 // The browser logs the responses for absent and concurrently modified keys.
 const expectedErrors = /status of 4(04|12)/;
 
+// A diff is inert while another version loads.
+const RESTORE = '.diff:not([inert]) button::-p-text(Restore revision)';
+
 const edit = async (page, value) => {
   await press(page, 'Edit');
   await fill(page, 'textarea', value);
@@ -70,8 +73,8 @@ test('create and delete use compare-and-swap', () => withPage(cluster, '#/keys',
   await fill(page, 'textarea', 'mine');
   await cluster.put('new/key', 'theirs');
   await press(page, 'Save');
-  await waitForText(page, 'Another client has modified this key', 'theirs');
-  await press(page, 'Keep theirs');
+  await waitForText(page, 'This key already exists', 'theirs');
+  await press(page, 'Keep existing');
   await waitForValue(page, 'theirs');
   assert.ok(page.url().endsWith('#/keys/new/key'));
 
@@ -108,13 +111,13 @@ test('earlier version is restored only if the key is unchanged', async () => {
     await page.focus('select[size]');
     await page.keyboard.press('End');
     await waitFor('only the first version is shown', async () => /one/.test(await textOf(page, '.diff')) && !/two/.test(await textOf(page, '.diff')));
-    await press(page, 'Restore this version');
+    await page.locator(RESTORE).click();
     await waitForText(page, 'Saved');
     assert.equal(await cluster.get('past'), 'one\nsame\n');
 
     await waitFor('the newest version is selected', async () => (await page.$$eval('select option', (all) => all.length)) === 4 + 5);
     await cluster.put('past', 'four\nsame\n');
-    await press(page, 'Restore this version');
+    await page.locator(RESTORE).click();
     await waitForText(page, 'Another client has modified this key', 'four');
     assert.equal(await cluster.get('past'), 'four\nsame\n');
     await press(page, 'Keep theirs');
@@ -123,7 +126,7 @@ test('earlier version is restored only if the key is unchanged', async () => {
     await cluster.requestOk('DELETE', '/v1/kv/past');
     await page.keyboard.press('r');
     await waitForText(page, 'deleted');
-    await press(page, 'Restore this version');
+    await page.locator(RESTORE).click();
     await waitForText(page, 'Saved');
     assert.equal(await cluster.get('past'), 'four\nsame\n');
   }, { expectedErrors });
@@ -133,7 +136,7 @@ test('restore is disabled until the selected version has loaded', async () => {
   for (const value of ['first', 'second', 'third']) await cluster.put('chosen', value);
   await withPage(cluster, '#/history/chosen', async (page) => {
     await allowWriting(page);
-    await waitForText(page, 'second', 'Restore this version');
+    await waitForText(page, 'second', 'Restore revision');
     // Hold back the values of the next selection.
     await page.evaluate(() => {
       const [send, { promise, resolve }] = [window.fetch, Promise.withResolvers()];
@@ -141,9 +144,9 @@ test('restore is disabled until the selected version has loaded', async () => {
     });
     await page.focus('select[size]');
     await page.keyboard.press('End');
-    assert.equal(await page.$('::-p-aria([name="Restore this version"])'), null);
+    assert.equal(await page.$(RESTORE), null);
     await page.evaluate(() => window.release());
-    await press(page, 'Restore this version');
+    await page.locator(RESTORE).click();
     await waitForText(page, 'Saved');
     assert.equal(await cluster.get('chosen'), 'first');
   });

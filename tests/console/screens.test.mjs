@@ -217,7 +217,7 @@ test('layout has no clipping or bad spacing', async () => {
     await waitForText(page, 'config/');
     await go(page, SCREENS.history[0]);
     await allowWriting(page);
-    await waitForText(page, 'Restore this version');
+    await waitForText(page, 'Restore revision');
     assert.ok((await between('.diff button', '.diff pre')) >= 8);
     await page.setViewport(PHONE);
     await go(page, '#/keys/blob/random');

@@ -254,7 +254,7 @@ test('restoring a version of a deleted leased key asks first, and keeps the leas
   await remove('single');
   await withPage(cluster, '#/history/single', async (page) => {
     await allowWriting(page);
-    await press(page, 'Restore this version');
+    await page.locator('button::-p-text(Restore revision)').click();
     await waitForText(page, 'may be a lock that was released');
     assert.equal(await cluster.get('single'), null);
     await press(page, 'Restore');
