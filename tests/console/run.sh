@@ -23,6 +23,8 @@ declare -A PARTS=(
     [screens]='every screen renders in both themes and languages, and on a phone'
     [keyboard]='a key is found and edited by keyboard'
     [keys]='edits use compare-and-swap, and values are never rendered as markup'
+    [editor]='the editor and History write only what they show'
+    [widths]='every screen fits a phone and a narrow window'
     [usage]='sizes are loaded on request and summed over pages'
     [undo]='deletions are found and undone, and later writes are kept'
     [undo_cases]='undo plans what the CLI plans'
@@ -38,7 +40,7 @@ declare -A PARTS=(
     [growth]='an open page does not leak memory'
 )
 ORDER=(screens keyboard keys usage undo undo_cases many_keys live operations users logins read_only proxy failover
-    outage growth)
+    outage growth editor widths)
 
 chosen=("$@")
 ((${#chosen[@]} > 0)) || chosen=("${ORDER[@]}")
