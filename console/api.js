@@ -1,14 +1,17 @@
-// HTTP client for the nodes, with failover and this tab's credentials. Errors are returned, never thrown.
+// HTTP client for the cluster, with this tab's credentials. Errors are returned, never thrown.
 
-import { BASE_PATH, loadSetting, saveSetting, t } from './i18n.js';
+import { t } from './i18n.js';
+import { isDown, originsToTry, recordMembers, send } from './nodes.js';
+import {
+  changeUser, isPassword, isToken, recordRead, session, sessionEvents, setLogin, updateSession,
+} from './session.js';
 
-// The login is stored per tab, until the tab is closed.
-const TAB_STORAGE = 'sessionStorage';
+export { liveOrigins } from './nodes.js';
+export { session, sessionEvents, updateSession };
+
 // Times are in milliseconds.
-const REQUEST_TIMEOUT = 12_000;
 // A healthy watch stream sends a heartbeat every 15 seconds.
 const IDLE_TIMEOUT = 40_000;
-const FAILBACK_INTERVAL = 10_000;
 // Logins queue when many clients log in at once.
 const LOGIN_TIMEOUT = 90_000;
 // The interval at which to check for a quorum while there is none.
@@ -16,6 +19,8 @@ const QUORUM_INTERVAL = 3_000;
 // How long to wait for a node that can check the token, before asking for the password. An election or a restarted
 // node's catch-up usually takes less.
 const TOKEN_CHECK_TIMEOUT = 10_000;
+// How long a password renews outdated JWTs. Each step of a form that changes users or roles outdates the last one.
+const RENEWAL_PERIOD = 60_000;
 // Reads that a node can serve locally without a quorum.
 const LOCAL_READS = /^\/v1\/(kv|txn|history|changes|usage|leases|auth)\b/;
 // The cluster caches these errors under the idempotency key, so they also apply to a lost attempt.
@@ -27,92 +32,88 @@ const CACHED_ERRORS = [
   'future_revision',
   'response_unavailable',
 ];
-
-const HOME = location.origin + BASE_PATH;
-
-export const session = {
-  // The URL of the page's own node, and its ID once known.
-  home: HOME,
-  node: Number(loadSetting('node', TAB_STORAGE)) || '',
-  isHomeDown: false,
-  // The cluster's name (if it has one) and ID, and the members' client addresses.
-  cluster: { endpoints: [] },
-  // The URL in use, and the other nodes: `{ id, origin, reachable }`.
-  at: HOME,
-  others: JSON.parse(loadSetting('others', TAB_STORAGE)) ?? [],
-  // Whether the other nodes allow this origin (CORS), as they do if it is a member's address.
-  canFailOver: null,
-  // The last request reached no node.
-  isLost: false,
-  // There is no quorum, so reads are local and may be stale.
-  isStale: false,
-  token: loadSetting('token', TAB_STORAGE),
-  user: loadSetting('user', TAB_STORAGE),
-  // Whether the user has enabled writes, and whether the console mode allows them.
-  writing: false,
-  mayWrite: true,
-  // Shows the login dialog (see app.js), and returns whether the user logged in.
-  promptLogin: async () => false,
-  declined: false,
-};
-
-// Emits `node` on failover or a change in connectivity, `fresh` when the quorum is restored, `cluster` when
-// `session.cluster` is loaded, and `session` otherwise.
-export const sessionEvents = new EventTarget();
-
-export function updateSession(event, fields) {
-  Object.assign(session, fields);
-  sessionEvents.dispatchEvent(new Event(event));
-}
-
-const isPassword = (token) => token.startsWith('Basic ');
+// etcd's API reports these with status 400, although a login resolves them.
+const ETCD_LOGIN_ERRORS = new Map([
+  ['revision of auth store is old', 'old_auth_revision'],
+  ['user name is empty', 'unauthenticated'],
+]);
 
 // The token that a logout must end. It stays valid while a password stands in for it during an outage.
 let issuedToken = session.token;
+// Repeats the last login, during RENEWAL_PERIOD.
+let renewLogin = null;
 
-// Sets or clears the login. A password is never stored.
-export function setLogin(user = '', token = '') {
-  if (!isPassword(token)) issuedToken = token;
-  saveSetting('user', user, TAB_STORAGE);
-  saveSetting('token', isPassword(token) ? '' : token, TAB_STORAGE);
-  updateSession('session', { user, token, declined: false });
+// Returns the user that a JWT names, or '' for any other token.
+function userOf(token) {
+  try {
+    const claims = Uint8Array.fromBase64(token.split('.')[1], { alphabet: 'base64url' });
+    return `${JSON.parse(new TextDecoder().decode(claims)).username ?? ''}`;
+  } catch {
+    return '';
+  }
 }
 
-// Logs in. Without a name, `password` is used as the token. Returns the error, if any.
-export async function logIn(name, password) {
-  if (!name) return setLogin('', password);
+// Checks a token or the cluster secret, and returns `{ token }` or `{ error }`.
+async function checkToken(token) {
+  if (!isToken(token)) return localError('wrong_token');
 
-  const { ok, status, data, error } = await request('POST', '/v3/auth/authenticate', {
-    body: { name, password },
-    reads: true,
-    quiet: true,
-    timeout: LOGIN_TIMEOUT,
-  });
-  if (ok) return setLogin(name, data.token);
-  if (status !== 503) return error.code === '3' ? localError('wrong_password').error : error;
+  const { status, error } = await get('/v1/status', { headers: { Authorization: `Bearer ${token}` }, quiet: true });
+  return status === 401 ? localError('wrong_token') : { token, error };
+}
+
+// Exchanges a password for a token, and returns `{ token }` or `{ error }`.
+async function obtainToken(name, password) {
+  const options = { reads: true, quiet: true, timeout: LOGIN_TIMEOUT };
+  const body = { name, password };
+  const { ok, status, data, error } = await request('POST', '/v3/auth/authenticate', { ...options, body });
+  if (ok) return { token: data.token };
+  if (status !== 503) return error.code === '3' ? localError('wrong_password') : { error };
 
   // Issuing a token needs a quorum, but a node can check a password locally. Its copy may be stale, so a rejection is
   // not conclusive.
   const token = `Basic ${btoa(decodeKey(nameOf(`${name}:${password}`)))}`;
-  const local = await get('/v1/status', { headers: { Authorization: token }, quiet: true, timeout: LOGIN_TIMEOUT });
-  if (local.ok) return setLogin(name, token);
-  return local.status === 503 ? localError('unconfirmed').error : local.error;
+  const local = await get('/v1/status', { ...options, headers: { Authorization: token } });
+  return local.status === 503 ? localError('unconfirmed') : { token, error: local.error };
+}
+
+// Logs in because of the error code `reason`. Without a name, `password` is the token. Returns the error, if any.
+export async function logIn(name, password, reason) {
+  const { token, error } = await (name ? obtainToken(name, password) : checkToken(password));
+  if (error) return error;
+  if (!isPassword(token)) issuedToken = token;
+
+  // The screen and its pending requests continue only for the same user. The cluster secret is asked for only while
+  // there are no users.
+  const user = name || userOf(token);
+  if ((user && user === session.user) || reason === 'invalid_cluster_secret') setLogin(user, token);
+  else changeUser(user, token);
+
+  if (name && reason === 'old_auth_revision') allowRenewal(name, password);
+  return null;
+}
+
+function allowRenewal(name, password) {
+  renewLogin = () => logIn(name, password);
+  AbortSignal.any([session.signal, AbortSignal.timeout(RENEWAL_PERIOD)]).onabort = () => {
+    renewLogin = null;
+  };
 }
 
 // Forgets the login at once, and then ends its token in the cluster. Returns `{ isEnded, expiresAt }`. The time, in
 // milliseconds, is known only for a JWT, which cannot be ended.
 export async function logOut() {
   const token = issuedToken;
-  setLogin();
+  issuedToken = '';
+  changeUser('', '');
   if (!token) return { isEnded: true };
 
   // Any node can end the token, so try the next one after every failure.
   const headers = { 'X-Requested-With': 'console', Authorization: `Bearer ${token}` };
   const statuses = new Set();
   for (const at of originsToTry(null, true)) {
-    const { response } = await send('POST', '/v1/auth/logout', { at, headers }, true);
+    const { response, body } = await send('POST', '/v1/auth/logout', { at, headers }, true);
     statuses.add(response?.status);
-    const data = response?.ok && (await response.json().catch(() => null));
+    const data = response?.ok && decodeBody(body);
     if (data) return { isEnded: data.is_ended, expiresAt: data.expires_at && data.expires_at * 1_000 };
   }
 
@@ -134,84 +135,6 @@ function parseJson(text) {
   return JSON.parse(text, /\d{16}/.test(text) ? exact : undefined);
 }
 
-// Returns the nodes to try, in order. A request that is not safe to repeat goes to one node only.
-function originsToTry(at, isRetryable) {
-  if (at) return new Set([at]);
-  if (!isRetryable) return new Set([session.at]);
-  const others = session.canFailOver === false ? [] : session.others.map(({ origin }) => origin);
-  return new Set([session.at, session.home, ...others]);
-}
-
-function withAuthorization(headers, token) {
-  if (!token) return headers;
-  return { Authorization: isPassword(token) ? token : `Bearer ${token}`, ...headers };
-}
-
-// Sends a request to the current node. Fails over if that node is down, partitioned, too old for the request, or does
-// not know the token.
-async function send(method, path, options, isRetryable) {
-  const { at, signal, timeout = REQUEST_TIMEOUT, body, headers, as, onLost } = options;
-  // A concurrent request may fail over in the meantime.
-  const first = session.at;
-  const origins = originsToTry(at, isRetryable);
-  let rejected;
-  let outdated;
-
-  for (const target of origins) {
-    const { token } = session;
-    // Streams have no timeout.
-    const signals = [signal, as !== 'stream' && AbortSignal.timeout(timeout)].filter(Boolean);
-    try {
-      const response = await fetch(target + path, {
-        method,
-        body,
-        cache: 'no-store',
-        signal: AbortSignal.any(signals),
-        headers: withAuthorization(headers, token),
-      });
-      if (target === session.home) session.isHomeDown = false;
-
-      // Another node may have a quorum, or know the token. If none does, a 503 takes precedence over a 401.
-      const mayWorkElsewhere = response.status === 503 || (response.status === 401 && token);
-      if (mayWorkElsewhere && origins.size > 1) {
-        if (rejected?.response.status !== 503) rejected = { response, token };
-        continue;
-      }
-
-      // During an upgrade, another node may already support the request.
-      if (!response.ok && /"code":"unknown_route"|"unknown_parameter":/.test(await response.clone().text())) {
-        outdated = { code: 'older' };
-        continue;
-      }
-
-      // Later requests start with the node that responded.
-      if (!at && (target !== first || session.isLost)) updateSession('node', { at: target, isLost: false });
-      return { response, token };
-    } catch {
-      if (signal?.aborted) return { code: 'canceled' };
-      if (target === session.home) session.isHomeDown = true;
-      onLost?.();
-    }
-  }
-
-  // No node served the request. The connection counts as lost only if none responded at all.
-  rejected ??= outdated;
-  const isLost = !rejected;
-  if (!at && session.isLost !== isLost) updateSession('node', { isLost });
-  return rejected ?? { code: isRetryable ? 'unreachable' : 'lost' };
-}
-
-let lastFailback = 0;
-// Switches back to the page's own node once it is ready and accepts the login.
-async function failBack() {
-  if (session.at === session.home || Date.now() - lastFailback < FAILBACK_INTERVAL) return;
-  lastFailback = Date.now();
-
-  const isOk = async (path) => (await get(path, { at: session.home, timeout: 3_000, quiet: true })).ok;
-  const isUsable = (await isOk('/ready')) && (await isOk('/v1/status'));
-  updateSession('node', isUsable ? { at: session.home } : {});
-}
-
 // Switches to local reads until a node is ready.
 async function useLocalReads() {
   if (session.isStale) return;
@@ -223,6 +146,11 @@ async function useLocalReads() {
   updateSession('fresh');
 }
 
+async function renewOrPrompt(error) {
+  const isRenewed = error.code === 'old_auth_revision' && renewLogin && !(await renewLogin());
+  return isRenewed || session.promptLogin(error);
+}
+
 let loginPrompt = null;
 // Asks the user to log in because of `error`, and returns whether to retry the request.
 function askForLogin(error, isWrite) {
@@ -230,7 +158,7 @@ function askForLogin(error, isWrite) {
   if (session.declined && !isWrite) return false;
 
   // Concurrent requests share one dialog.
-  loginPrompt ??= session.promptLogin(error).finally(() => {
+  loginPrompt ??= renewOrPrompt(error).finally(() => {
     loginPrompt = null;
   });
   return loginPrompt;
@@ -270,27 +198,29 @@ async function recoverLogin(status, error, token, { at, first, isWrite, isRetry 
     return false;
   }
 
-  setLogin();
+  issuedToken = '';
+  setLogin(session.user, '');
   return askForLogin(error, isWrite);
 }
 
-// Reads a response's body in the form `as`. The body of an error is always parsed as JSON.
-async function readBody(response, as) {
-  const { ok } = response;
-  if (ok && as === 'stream') return response.body;
-  if (ok && as === 'bytes') return new Uint8Array(await response.arrayBuffer());
+// Converts a response's body to the form `as`. Returns null if it should be JSON and is not.
+function decodeBody(body, as = 'json') {
+  if (as === 'stream' || as === 'bytes') return body;
 
-  const text = await response.text();
-  if (!text || (ok && as === 'text')) return text;
-  return parseJson(text);
+  const text = new TextDecoder().decode(body);
+  try {
+    return !text || as === 'text' ? text : parseJson(text);
+  } catch {
+    return null;
+  }
 }
 
 // Returns `{ code, message, details }` for the body of a failed response.
 function errorOf(data, status) {
   // etcd's API has a top-level message and a numeric code.
-  const reported = data?.error?.code
-    ? data.error
-    : { code: `${data?.code ?? status}`, message: data?.message?.replace('etcdserver: ', '') };
+  const message = data?.message?.replace('etcdserver: ', '');
+  const code = ETCD_LOGIN_ERRORS.get(message) ?? `${data?.code ?? status}`;
+  const reported = data?.error?.code ? data.error : { code, message };
   return { details: {}, ...reported, message: reported.message ?? `HTTP ${status}` };
 }
 
@@ -301,17 +231,32 @@ const withLocalConsistency = (path) => `${path}${path.includes('?') ? '&' : '?'}
 // (true for a read-only POST); `headers`; `signal`; `timeout`; `at` (a specific node's origin); `quiet` (never prompt
 // for a login). Key writes carry an idempotency key and a stamp (a token with which the cluster rejects
 // retries that outlive the key), so they are safe to retry.
+//
+// A read with a `signal` belongs to the screen, which is marked as stale if the read fails.
 export async function request(method, path, options = {}) {
-  const { reads = method === 'GET', as = 'json', quiet, signal, at } = options;
+  const { reads = method === 'GET', at } = options;
   if (!reads && !session.writing) return localError('read_only');
 
+  // A request never continues as another user.
+  const signal = AbortSignal.any([options.signal, session.signal].filter(Boolean));
+  const result = await execute(method, path, { ...options, reads, signal });
+
+  // Other errors, such as an absent key or a missing permission, are the current answer.
+  const { status, error } = result;
+  const hasFailed = error?.code === 'unreachable' || status >= 500 || [401, 408, 429].includes(status);
+  if (reads && options.signal && !at && !signal.aborted) recordRead(path, hasFailed);
+  return result;
+}
+
+// Sends a request, and repeats it while a new stamp, a local read or a login can help.
+async function execute(method, path, options) {
+  const { reads, as, quiet, signal, at } = options;
   const isKeyWrite = !reads && /^\/v1\/(kv\/|txn)/.test(path);
   // `randomUUID` is unavailable without TLS.
   const idempotency = isKeyWrite && { 'Idempotency-Key': crypto.getRandomValues(new Uint32Array(4)).join('-') };
   const headers = { 'X-Requested-With': 'console', ...idempotency, ...options.headers };
   const body = options.body?.constructor === Object ? JSON.stringify(options.body) : options.body;
 
-  failBack();
   const allowsLocal = reads && LOCAL_READS.test(path);
 
   // Once an attempt of a write is lost it may still execute, so the write must keep its stamp.
@@ -334,22 +279,16 @@ export async function request(method, path, options = {}) {
     const isLocal = allowsLocal && session.isStale;
     const target = isLocal ? withLocalConsistency(path) : path;
     const attempt = { ...options, headers: { ...headers, ...stamp }, body, onLost };
-    const { response, token, code } = await send(method, target, attempt, reads || stamp);
+    const { response, body: received, token, origin, code } = await send(method, target, attempt, reads || stamp);
     if (!response) return localError(isAmbiguous && code !== 'canceled' ? 'lost' : code);
 
     const { ok, status } = response;
-    let data = null;
-    try {
-      data = await readBody(response, as);
-    } catch {
-      // For an error, the status suffices. A success is of no use without its body.
-      if (ok && signal?.aborted) return localError('canceled');
-      if (ok) return localError(reads ? 'unreachable' : 'lost');
-    }
-
+    const data = decodeBody(received, ok ? as : 'json');
+    // For an error, the status suffices. A success is of no use without its body.
+    if (ok && data === null) return localError(reads ? 'unreachable' : 'lost');
     if (ok) {
       if (path === '/v1/members') discoverNodes(data);
-      return { ok, status, data, error: null, headers: response.headers };
+      return { ok, status, data, error: null, headers: response.headers, origin };
     }
 
     // Without a quorum, repeat the read from the node's local data.
@@ -362,7 +301,8 @@ export async function request(method, path, options = {}) {
     // A local read and the member list need a quorum only to validate the token, as on a node that has restarted.
     const isUnchecked = status === 503 && token && (isLocal || path === '/v1/members');
     // A node that is closed to other hosts has no logins, and its message has the remedy.
-    const needsLogin = isUnchecked || (status === 401 && error.code !== 'remote_access_denied');
+    const isRejected = status === 401 || [...ETCD_LOGIN_ERRORS.values()].includes(error.code);
+    const needsLogin = isUnchecked || (isRejected && error.code !== 'remote_access_denied');
     if (needsLogin && !quiet && (await recoverLogin(status, error, token, { at, first, isWrite: !reads, isRetry }))) {
       isRetry = true;
       continue;
@@ -382,35 +322,12 @@ export async function request(method, path, options = {}) {
 
 export const get = (path, options) => request('GET', path, options);
 
-// Returns a member's client origin, which may differ from its peer address. A member without a status is assumed to be
-// configured like `other`.
-export function originOf({ addr, status }, other) {
-  const portOf = (one) => one.replace(/^.*:/, ':');
-  const hasPeerPort = other && portOf(other.addr) !== portOf(other.status.http_addr);
-  const httpAddr = status?.http_addr ?? (hasPeerPort ? `0.0.0.0${portOf(other.status.http_addr)}` : addr);
-
-  // A client port that listens on all interfaces, or is the peer port, is reachable at the peer address's host.
-  const parts = [addr, httpAddr].map((one) => one.split(/:(?=\d+$)/));
-  const [[host, port], [httpHost, httpPort]] = parts;
-  const isShared = port === httpPort || ['0.0.0.0', '[::]'].includes(httpHost);
-  return `${location.protocol}//${isShared ? host : httpHost}:${httpPort}`;
-}
-
-// Returns a member that reported its status, if any did.
-const responder = (members) => members.find(({ status }) => status);
-
-// Returns the origins of all reachable nodes, for per-node queries.
-export function liveOrigins() {
-  const reachable = session.others.filter((other) => session.canFailOver && other.reachable);
-  return [...new Set([session.at, ...reachable.map(({ origin }) => origin)])];
-}
-
 export function quorumOf(members) {
   const voters = members.filter(({ role }) => role === 'voter');
   return { all: voters.length, up: voters.filter(({ status }) => status).length, need: (voters.length >> 1) + 1 };
 }
 
-// Records the cluster's identity and the failover targets, and checks once whether they allow this origin.
+// Records the cluster's identity and the failover targets.
 async function discoverNodes({ leader_id: leader, members }) {
   const reported = (field) => members.map(({ status }) => status?.[field]).find(Boolean);
   const endpoints = members.map((member) => member.client_addr);
@@ -423,24 +340,7 @@ async function discoverNodes({ leader_id: leader, members }) {
   session.node ||= (await get('/v1/status', { at: session.home, quiet: true })).data?.node_id;
   if (!session.node) return;
   if (session.isStale) updateSession('node');
-
-  // A member that is down reports no client address, so it keeps the origin known from before.
-  const before = session.others;
-  session.others = members
-    .filter(({ id }) => id !== session.node)
-    .map((member) => {
-      const known = !member.status && before.find(({ id }) => id === member.id);
-      const origin = known ? known.origin : originOf(member, responder(members));
-      return { id: member.id, origin, reachable: member.reachable };
-    });
-  saveSetting('node', session.node, TAB_STORAGE);
-  saveSetting('others', JSON.stringify(session.others), TAB_STORAGE);
-
-  // Any response shows that this origin is allowed. Until one arrives, `false` prevents a second check.
-  const other = session.others.find(({ reachable }) => reachable);
-  if (session.canFailOver !== null || !other) return;
-  session.canFailOver = false;
-  session.canFailOver = Boolean((await send('GET', '/version', { at: other.origin }, true)).response);
+  await recordMembers(members);
 }
 
 export const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
@@ -488,9 +388,12 @@ export async function* watch(path, { signal }) {
       signal: AbortSignal.any([signal, idle.signal]),
       headers: last && { 'Last-Event-ID': last },
     };
-    const { ok, data: stream, error } = await request('GET', path, options);
+    const { ok, data: stream, error, origin } = await request('GET', path, options);
 
     if (ok) {
+      // A node that hangs leaves its stream open, so leave as soon as another request finds it down.
+      const leaveIfDown = () => isDown(origin) && idle.abort();
+      sessionEvents.addEventListener('node', leaveIfDown);
       const reader = stream.pipeThrough(new TextDecoderStream()).getReader();
       try {
         for await (const { event, id, data } of messagesOf(reader, idle)) {
@@ -502,6 +405,7 @@ export async function* watch(path, { signal }) {
       } catch {
         // Connection lost.
       } finally {
+        sessionEvents.removeEventListener('node', leaveIfDown);
         reader.cancel().catch(() => {});
       }
     } else if (!['unreachable', 'unavailable', 'overloaded', 'canceled'].includes(error.code)) {

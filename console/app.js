@@ -1,12 +1,18 @@
 // Console entry point: shell, routing, login and keyboard shortcuts. Each screen is a module `screens/NAME.js` that
 // exports `show(route, context)`. All are preloaded when the page is idle, so they still open if the node fails.
 
-import { get, logIn, logOut, session, sessionEvents, updateSession } from './api.js';
+import { get, logIn, logOut, sleep } from './api.js';
 import { badge, button, dialog, empty, field, form, h, icon, link, time, toast, update } from './dom.js';
 import { explain, language, loadSetting, saveSetting, setLanguage, t } from './i18n.js';
+import { checkNodes, isDown } from './nodes.js';
+import { hasLeftElsewhere, session, sessionEvents, updateSession } from './session.js';
 
 // The screens, each with the shortcut key that follows `g`.
 const SCREENS = { cluster: 'c', keys: 'k', history: 'h', live: 'l', leases: 'e', users: 'u', backups: 'b', load: 'o' };
+// The screens whose title is a verdict, which a hidden tab does not refresh.
+const VERDICT_SCREENS = ['cluster', 'backups'];
+// How often the nodes are checked, in milliseconds.
+const CHECK_INTERVAL = 5_000;
 const NEXT_SCHEME = { auto: 'light', light: 'dark', dark: 'auto' };
 
 const byId = (id) => document.getElementById(id);
@@ -28,16 +34,25 @@ function parseRoute(hash) {
 // The current screen: its name, title, handle, abort controller and shortcuts.
 let current = null;
 
+// Requests also wait while the user is asked to log in again.
+const isUnrefreshed = () => session.isLost || session.failedReads.size > 0 || Boolean(login?.open && session.user);
+// The Cluster screen reports the loss of the quorum itself.
+const showsLocalData = () => session.isStale && current.name !== 'cluster';
+
 // Shows the cluster's name, or else its ID, in the header and the document title.
 function renderTitle() {
   const label = session.cluster.name ?? session.cluster.id ?? '';
   update(byId('cluster'), label);
   byId('cluster').title = label;
-  document.title = [label, current.title, 'Kvorum'].filter(Boolean).join(' · ');
+
+  const stale = (isUnrefreshed() || showsLocalData()) && t('stale.title');
+  const title = document.hidden && VERDICT_SCREENS.includes(current.name) ? t(`screen.${current.name}`) : current.title;
+  document.title = [stale, label, title, 'Kvorum'].filter(Boolean).join(' · ');
 }
 
 async function show() {
   const route = parseRoute(location.hash);
+  session.failedReads.clear();
   // Navigation closes all dialogs except the login.
   for (const node of document.querySelectorAll('dialog')) if (node !== login) node.close();
 
@@ -87,6 +102,19 @@ function remount() {
   show();
 }
 
+// Reads the screen's data again. A screen that has no shortcut for that polls.
+function refresh() {
+  updateSession('stale', { failedReads: new Set() });
+  current.keys.r?.[1]();
+}
+
+// Removes all that the last user saw, including unsaved forms.
+function clearScreen() {
+  for (const node of document.querySelectorAll('.toasts > *')) node.remove();
+  main.replaceChildren();
+  remount();
+}
+
 function changeLanguage() {
   setLanguage(language === 'zh' ? 'en' : 'zh');
   saveSetting('language', language);
@@ -101,10 +129,7 @@ const unendedBadge = () => unendedLogin && badge('warn', unendedText(unendedLogi
 
 // Clears the login and all data loaded with it, without waiting for the cluster.
 async function leave() {
-  const pending = logOut();
-  remount();
-
-  const result = await pending;
+  const result = await logOut();
   if (result.isEnded) return;
   // The user may have logged in again meanwhile.
   if (session.token) return toast(unendedText(result), 'bad');
@@ -151,17 +176,21 @@ function renderTools() {
 // The login dialog covers the banner, so it repeats the warning about the last logout here.
 const loginNotice = h('div', { role: 'status' });
 
-// Shows a banner if the page's own node is down or has no quorum, or if a logout has left its token valid.
+const staleBadge = () =>
+  isUnrefreshed() && badge('bad', t('stale.notice'), current.keys.r && [' ', button(t('reload'), { onclick: refresh })]);
+
+// Shows a banner if the page's own node is down, the screen is stale, or a logout has left its token valid.
 function renderNotice() {
+  renderTitle();
   update(loginNotice, unendedLogin && h('p', unendedBadge()));
 
-  const { node, others, at, home, isLost, isStale, isHomeDown } = session;
+  const { node, others, at, home, isLost } = session;
   if (isLost) {
     const links = others.map(({ id, origin }) => [
       ' ',
       h('a', { href: `${origin}/console/${location.hash}` }, t('node.open', { id })),
     ]);
-    update(byId('notice'), badge('bad', t('node.lost', { id: node }), links), unendedBadge());
+    update(byId('notice'), badge('bad', t('node.lost', { id: node }), links), staleBadge(), unendedBadge());
     return;
   }
 
@@ -169,8 +198,8 @@ function renderNotice() {
   const source = t(id ? 'node.here' : 'node.this', { id });
   update(
     byId('notice'),
-    at !== home && badge('warn', isHomeDown && t('node.down', { node }), t('node.away', { id })),
-    isStale && current.name !== 'cluster' && badge('bad', t('node.stale', { node: source })),
+    at !== home && badge('warn', isDown(home) && t('node.down', { node }), t('node.away', { id })),
+    showsLocalData() ? badge('bad', t('node.stale', { node: source })) : staleBadge(),
     unendedBadge(),
   );
 }
@@ -193,6 +222,7 @@ function renderShell() {
 function loginReason(code) {
   if (code === 'invalid_cluster_secret') return t('login.guarded');
   if (code === 'unchecked_token') return t('login.unchecked');
+  if (code === 'old_auth_revision') return t('login.outdated');
   return t(code === 'unauthenticated' ? 'login.needed' : 'login.over');
 }
 
@@ -208,7 +238,7 @@ session.promptLogin = async ({ code }) => {
       ];
 
   const submit = async (values) => {
-    const error = await logIn(values.name, values.password);
+    const error = await logIn(values.name, values.password, code);
     if (error) return explain(error);
     unendedLogin = null;
     renderNotice();
@@ -222,8 +252,10 @@ session.promptLogin = async ({ code }) => {
   // With the quorum back, the nodes can check the token again, so the password is not needed.
   const resume = () => code === 'unchecked_token' && login.close('yes');
   sessionEvents.addEventListener('fresh', resume);
+  renderNotice();
   const isDone = (await login.closed) === 'yes';
   sessionEvents.removeEventListener('fresh', resume);
+  renderNotice();
 
   session.declined = !isDone;
   return isDone;
@@ -296,13 +328,31 @@ window.addEventListener('hashchange', show);
 sessionEvents.addEventListener('session', renderTools);
 sessionEvents.addEventListener('node', renderNotice);
 sessionEvents.addEventListener('cluster', renderTitle);
-// Reload screens that do not poll.
-sessionEvents.addEventListener('fresh', () => current.keys.r?.[1]());
+sessionEvents.addEventListener('stale', renderNotice);
+sessionEvents.addEventListener('fresh', refresh);
+sessionEvents.addEventListener('user', clearScreen);
+document.addEventListener('visibilitychange', renderTitle);
+
+// A tab that was discarded or cached during a logout learns of it when it is shown again.
+const followLogout = () => hasLeftElsewhere() && leave();
+for (const event of ['storage', 'pageshow']) window.addEventListener(event, followLogout);
+followLogout();
 
 // Discovers the other nodes. This may succeed only after a login.
 const discoverNodes = () => session.canFailOver ?? get('/v1/members', { quiet: true });
 sessionEvents.addEventListener('session', discoverNodes);
 discoverNodes();
+
+// Runs in a hidden tab too, whose title must not outlast the cluster.
+async function monitorNodes() {
+  for (;;) {
+    await sleep(CHECK_INTERVAL);
+    await checkNodes();
+    // The first attempt may have failed.
+    if (!session.node && !login?.open && !session.declined) await discoverNodes();
+  }
+}
+monitorNodes();
 
 (window.requestIdleCallback ?? setTimeout)(() => {
   for (const name in SCREENS) load(name).catch(() => {});

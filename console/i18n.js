@@ -73,6 +73,10 @@ addTexts('node.', {
   stale: ['{node} cannot reach a quorum. Showing its local data, which may be stale.', '{node}：未达到法定人数（quorum）。当前显示的是其本地数据，可能已过时。'],
   lost: ['Node {id} is not responding', '节点 {id} 无响应'],
 });
+addTexts('stale.', {
+  title: ['Stale', '已过时'],
+  notice: ['This page could not be refreshed, so its data may be stale.', '此页面未能刷新，数据可能已过时。'],
+});
 addTexts('write.', {
   on: ['Disable editing', '停用编辑'],
   off: ['Enable editing', '启用编辑'],
@@ -99,6 +103,7 @@ addTexts('login.', {
   secret: ['Cluster secret', '集群密钥'],
   needed: ['Log in to view this cluster.', '请登录以查看此集群。'],
   over: ['Your session has expired. Please log in again.', '会话已过期，请重新登录。'],
+  outdated: ['Users or roles have changed, which ends every login with a JWT. Log in again to continue.', '用户或角色已变更，所有 JWT 登录均已失效。请重新登录以继续。'],
   unchecked: ['No node can check your login without a quorum. Wait, or enter your password to view local data.', '未达到法定人数，没有节点能校验您的登录。请等待，或输入密码以查看本地数据。'],
   valid: ['Logged out in this tab only. The cluster did not end the token, so it is still valid.', '仅在此标签页退出了登录。集群未能注销令牌，该令牌仍然有效。'],
   expires: ['Logged out in this tab only. A JWT cannot be ended, so it is still valid until {time}.', '仅在此标签页退出了登录。JWT 无法注销，在 {time} 之前仍然有效。'],
@@ -152,6 +157,8 @@ addTexts('error.', {
   lost: ['No response received. The change may have been applied; check before retrying.', '未收到响应，变更可能已生效，请确认后再重试'],
   unauthenticated: ['Authentication required', '需要身份认证'],
   wrong_password: ['Invalid username or password', '用户名或密码错误'],
+  wrong_token: ['Invalid token or cluster secret', '令牌或集群密钥错误'],
+  canceled: ['The request was canceled', '请求已取消'],
   unconfirmed: ['Invalid username or password (checked against local data, because there is no quorum)', '用户名或密码错误（未达到法定人数，仅依据本地数据校验）'],
   permission_denied: ['You do not have permission to do this', '该用户没有此权限'],
   unavailable: ['', '没有领导者或未达到法定人数'],

@@ -293,6 +293,7 @@ export function show(route, { root, title, signal }) {
     }
     if (!ok) {
       const login = session.declined && button(t('login.do'), { onclick: () => session.promptLogin(error) });
+      title(t('screen.cluster'));
       update(top, header(t('screen.cluster'), explain(error), login));
       return;
     }

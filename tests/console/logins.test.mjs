@@ -97,15 +97,15 @@ test('logout without a quorum says that the token is still valid', () => withLog
 
 test('logout counts a rejected token as ended, but not one that no node can end', () => withLogin('logout-responses', [], async (page) => {
   // Each node gives the same response.
-  const isEnded = (...response) => page.evaluate(async (status, code) => {
-    const [{ logOut, setLogin }, { fetch: real }] = [await import('/console/api.js'), window];
+  const isEnded = (...response) => page.evaluate(async (password, status, code) => {
+    const [{ logIn, logOut }, { fetch: real }] = [await import('/console/api.js'), window];
     window.fetch = async (url, options) =>
       (url.endsWith('/v1/auth/logout') ? Response.json({ error: { code } }, { status }) : real(url, options));
-    setLogin('root', 'some.1');
+    await logIn('root', password);
     const result = await logOut();
     window.fetch = real;
     return result.isEnded;
-  }, ...response);
+  }, PASSWORD, ...response);
   assert.equal(await isEnded(401, 'invalid_token'), true);
   assert.equal(await isEnded(404, 'unknown_route'), false);
   assert.equal(await isEnded(409, 'upgrade_incomplete'), false);
