@@ -180,24 +180,27 @@ export function gapsOf({ steps, step_ms: length }, members) {
   );
   const named = (key, ids) => ids.length && t(key, { n: ids.length, ids: ids.join(', ') });
 
+  // Members that are up and keep no metrics may have been a ready quorum.
+  const unknown = quorumOf(members.map(({ role }, at) => ({ role, status: firstSeen[at] === Infinity })));
+  const isOutage = (at) => at >= steps[0].time_ms && at <= steps.at(-1).time_ms && !byTime.get(at)?.ready.length;
+
   for (let to = steps[0].time_ms; to <= steps.at(-1).time_ms; to += length) {
     const { nodes = [], ready } = byTime.get(to) ?? {};
     const ids = members.map(({ id }) => id).filter((id, at) => firstSeen[at] < to && !nodes.includes(id));
+    const isSustained = isOutage(to) && [to - length, to + length].some(isOutage) && unknown.up < unknown.need;
+    const level = isSustained ? 'bad' : 'warn';
 
-    // The cluster counts as down only if a quorum reported, because a node without metrics may have been ready.
+    // Unless a quorum has reported, the label names the nodes that did.
     const { up, need } = quorumOf(members.map(({ id, role }) => ({ role, status: nodes.includes(id) })));
-    const isDown = ready?.length === 0 && up >= need;
-    const isSustained = isDown && [to - length, to + length].some((near) => byTime.get(near)?.ready.length === 0);
-
     let readiness = '';
-    if (isDown) readiness = t(isSustained ? 'chart.unready' : 'chart.brief');
+    if (ready?.length === 0 && up >= need) readiness = t(isSustained ? 'chart.unready' : 'chart.brief');
     else if (!ready?.length) readiness = named('chart.some', nodes);
     const label = [readiness, named('chart.missing', ids)].filter(Boolean).join(' · ');
 
     // Consecutive steps with the same label form one gap.
     const last = gaps.at(-1);
-    if (last?.label === label && last.to === to - length) last.to = to;
-    else if (label) gaps.push({ level: isSustained ? 'bad' : 'warn', label, from: to - length, to });
+    if (last?.label === label && last.level === level && last.to === to - length) last.to = to;
+    else if (label) gaps.push({ level, label, from: to - length, to });
   }
   return gaps;
 }

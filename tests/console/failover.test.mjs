@@ -131,7 +131,9 @@ test('metrics history lists only known gaps', () => withPage(cluster, '#/keys', 
   assert.deepEqual(await listed([3], ['12', '12'], ['123', '123'], ['12', '12']), ['3 warn No metrics from node 3']);
   assert.deepEqual(await listed([], ['123', '123'], ['123', ''], ['123', '123']), ['2 warn No node was ready at one check (possibly a leader election)']);
   assert.deepEqual(await listed([], ['123', ''], ['123', '']), ['2 bad No node was ready']);
-  assert.deepEqual(await listed([], ['123', ''], ['1', '']), ['1 bad No node was ready', '2 warn Node 1 was not ready · No metrics from nodes 2, 3']);
+  assert.deepEqual(await listed([], ['123', ''], ['1', '']), ['1 bad No node was ready', '2 bad Node 1 was not ready · No metrics from nodes 2, 3']);
+  assert.deepEqual(await listed([], ['123', '123'], ['1', ''], ['1', ''], ['123', '123']), ['3 bad Node 1 was not ready · No metrics from nodes 2, 3']);
+  assert.deepEqual(await listed([], ['1', ''], ['1', '']), ['2 warn Node 1 was not ready'], 'nodes 2 and 3 keep no metrics');
 }, { expectedErrors }));
 
 test('quorum loss is reported with recovery steps, as is the loss of all nodes', () => withPage(cluster, '', async (page) => {
