@@ -322,6 +322,10 @@ async function execute(method, path, options) {
 
 export const get = (path, options) => request('GET', path, options);
 
+// Returns the data of the successful responses to a per-node query. Behind a load balancer, two may be from one node.
+export const resultsByNode = (responses) =>
+  [...new Map(responses.filter(({ ok }) => ok).map(({ data }) => [data.node_id, data])).values()];
+
 export function quorumOf(members) {
   const voters = members.filter(({ role }) => role === 'voter');
   return { all: voters.length, up: voters.filter(({ status }) => status).length, need: (voters.length >> 1) + 1 };

@@ -146,7 +146,7 @@ export function lineChart({ title, names = [''], format, minTop = 1, linked = []
 }
 
 // Creates a heat map of rows over time. Shading follows the cube root, so that small values stay visible. `pick`
-// receives the clicked row's key. Returns `{ node, draw(rows, times) }`, with rows `{ key, name, values }`.
+// receives the clicked row's key. Returns `{ node, draw(rows, times) }`, with rows `{ key, name, values, isNested }`.
 export function heatMap({ title, format, pick }) {
   const shades = [0.12, 0.2, 0.3, 0.42, 0.55, 0.7, 0.85, 1].map((opacity) => s('path', { opacity }));
   const svg = s('svg', { preserveAspectRatio: 'none', 'aria-hidden': true }, shades);
@@ -155,10 +155,10 @@ export function heatMap({ title, format, pick }) {
   const timeAxis = h('div.axis');
   const node = h('figure.heat', h('figcaption', title, caption), names, svg, timeAxis);
 
-  function rowLabel({ key, name, values }) {
+  function rowLabel({ key, name, values, isNested }) {
     const sum = values.reduce((all, value) => all + value, 0);
     const label = [h('span', name), h('small', format(sum))];
-    return h('li', { key }, button(label, { title: name, onclick: () => pick(key) }));
+    return h('li', { key, class: isNested && 'nested' }, button(label, { title: name, onclick: () => pick(key) }));
   }
 
   function draw(rows, times) {

@@ -1,6 +1,6 @@
 // Slow requests: the recent ones of all reachable nodes, each with the time that it spent in each stage.
 
-import { decodeKey, displayKey, get, liveOrigins, nameOf, prefixEnd, session } from './api.js';
+import { decodeKey, displayKey, get, liveOrigins, nameOf, prefixEnd, resultsByNode, session } from './api.js';
 import { legend, stackedBar } from './chart.js';
 import { badge, button, count, h, latency, panel, table, time, update } from './dom.js';
 import { addTexts, explain, t } from './i18n.js';
@@ -129,7 +129,7 @@ export function slowRequests(signal) {
 
     // Each node knows only its own requests. An error is shown only if the query fails on every node.
     const responses = await Promise.all(liveOrigins().map((at) => get('/v1/slow-requests', { at, signal })));
-    const results = responses.filter(({ ok }) => ok).map(({ data }) => data);
+    const results = resultsByNode(responses);
     if (signal.aborted) return;
     if (!results.length) {
       const isDenied = responses.some(({ error }) => error.code === 'permission_denied');
