@@ -26,6 +26,7 @@ use crate::signals::StopSignals;
 const STOP_TIMEOUT: Duration = Duration::from_secs(12);
 const TAIL_BYTES: u64 = 4096;
 const TAIL_LINES: usize = 15;
+const CONSOLE_VAR: &str = "KVORUM_CONSOLE";
 
 /// Settings that must not be inherited from the environment: per-node ones, and those that would override the
 /// requested TLS setup.
@@ -99,8 +100,7 @@ impl NodeProcesses {
             }
             // Not as an argument, which every user of the machine can read.
             command.env("KVORUM_CLUSTER_SECRET", secret).env_remove("KVORUM_CLUSTER_SECRET_FILE");
-            command
-                .env("KVORUM_CONSOLE", std::env::var_os("KVORUM_CONSOLE").unwrap_or_else(|| "full".into()));
+            command.env(CONSOLE_VAR, std::env::var_os(CONSOLE_VAR).unwrap_or_else(|| "full".into()));
 
             // An early return drops `processes`, which kills the nodes that were already started.
             let child = command
@@ -196,7 +196,11 @@ fn shell_line(command: &std::process::Command, log: &Path) -> String {
     let words: Vec<_> =
         std::iter::once(command.get_program()).chain(command.get_args()).map(quoted).collect();
     let dir = std::env::current_dir().unwrap_or_else(|_| ".".into());
-    format!("cd {} && {} 2>>{}", quoted(dir.as_os_str()), words.join(" "), quoted(log.as_os_str()))
+
+    // Of the other variables, one holds the secret.
+    let mode = command.get_envs().find(|(name, _)| *name == CONSOLE_VAR).and_then(|(_, mode)| mode);
+    let mode = mode.map_or_default(|mode| format!("{CONSOLE_VAR}={} ", quoted(mode)));
+    format!("cd {} && {mode}{} 2>>{}", quoted(dir.as_os_str()), words.join(" "), quoted(log.as_os_str()))
 }
 
 fn describe(status: std::io::Result<ExitStatus>) -> String {
@@ -227,6 +231,14 @@ mod tests {
         let line = shell_line(&command, Path::new("/dev/null"));
         let done = std::process::Command::new("sh").args(["-c", &line]).output().unwrap();
         assert_eq!(String::from_utf8_lossy(&done.stdout), "a b|it's||$HOME|", "{line}");
+    }
+
+    #[test]
+    fn shell_line_sets_console_mode_and_omits_secret() {
+        let mut command = std::process::Command::new("kvorum");
+        command.env(CONSOLE_VAR, "full").env("KVORUM_CLUSTER_SECRET", "secret");
+        let line = shell_line(&command, Path::new("/dev/null"));
+        assert!(line.ends_with(" && KVORUM_CONSOLE=full kvorum 2>>/dev/null"), "{line}");
     }
 
     #[test]
