@@ -132,7 +132,7 @@ impl Middleware {
 
         // Pages served by a node are read-only, unless the operator allows writes.
         let from_console = is_from_console(request);
-        let from_node_page = from_console || origin.is_cluster_page();
+        let from_node_page = from_console || is_from_api_explorer(request) || origin.is_cluster_page();
         connection.read_only.set(from_node_page && self.console != ConsoleMode::Full);
 
         let headers = match origin {
@@ -211,6 +211,16 @@ impl Middleware {
 fn is_from_console(request: &Request) -> bool {
     let requested_with = request.head().headers().get(REQUESTED_WITH);
     requested_with.is_some_and(|value| value.as_bytes() == CONSOLE_HEADER.1.as_bytes())
+}
+
+/// Returns whether the request comes from the page at `/docs/`. Its origin does not tell, because a listed origin may
+/// serve both that page and an application that must write.
+fn is_from_api_explorer(request: &Request) -> bool {
+    let referer = request.head().headers().get(header::REFERER).and_then(|value| value.to_str().ok());
+    referer.and_then(|url| url.split_once("://")).is_some_and(|(_, rest)| {
+        let page = rest.split_once('?').map_or(rest, |(page, _)| page);
+        page.ends_with("/docs/") || page.ends_with("/docs/index.html")
+    })
 }
 
 /// Returns the path as the router decodes it, so that `/%76ote` is `/vote`.

@@ -67,6 +67,20 @@ fn allowed_origin_gets_cors_headers() {
 }
 
 #[test]
+fn api_explorer_is_read_only_from_allowed_origin() {
+    for allowed in [OWN_ORIGIN.1, "*"] {
+        let origins = OriginPolicy::new([], &[], &[allowed.to_owned()]);
+        let t = Setup { origins, ..Setup::default() }.start();
+        let put = |page| t.request_with("PUT", "/v1/kv/k", &[OWN_ORIGIN, ("Referer", page)], "v");
+
+        for page in ["http://x/docs/", "http://x/kv/docs/?a=b/c", "http://x/docs/index.html"] {
+            put(page).error(403, "read_only");
+        }
+        assert_eq!(put("http://x/app/").status, 201, "an application at that origin can write");
+    }
+}
+
+#[test]
 fn node_pages_are_read_only_unless_console_is_full() {
     let with_members = || OriginPolicy::default().with_members(|| vec![MEMBER_ORIGIN.1.to_owned()]);
     for console in [ConsoleMode::Off, ConsoleMode::ReadOnly] {
