@@ -170,6 +170,7 @@ function renderTools() {
     menuItem(scheme, t(`scheme.${scheme}`), changeScheme),
     menuItem('language', t('tool.language'), changeLanguage),
     menuItem('board', t('tool.keys'), showHelp),
+    h('a', { href: '../docs/', target: '_blank', title: t('tool.docs') }, icon('docs'), h('span', t('tool.docs'))),
   );
 }
 

@@ -91,6 +91,7 @@ addTexts('scheme.', {
 addTexts('tool.', {
   language: ['中文', 'English'],
   keys: ['Shortcuts', '快捷键'],
+  docs: ['API explorer', '接口文档'],
   on: ['Use shortcuts', '启用快捷键'],
   skip: ['Skip to content', '跳到内容'],
 });

@@ -4,7 +4,7 @@ import js from "@eslint/js";
 import globals from "globals";
 import typescript from "typescript-eslint";
 
-const PAGES = ["console/**", "testing/torture/src/report/**"];
+const PAGES = ["console/**", "src/network/openapi/**", "testing/torture/src/report/**"];
 const TYPESCRIPT = ["**/*.{ts,mts,cts,tsx}"];
 
 export default [

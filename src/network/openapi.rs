@@ -70,8 +70,8 @@ static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| {
     document.to_string().into()
 });
 
-static SWAGGER_UI_CONFIG: LazyLock<Arc<utoipa_swagger_ui::Config<'static>>> =
-    LazyLock::new(|| Arc::new(utoipa_swagger_ui::Config::from("../openapi.json").use_base_layout()));
+/// Swagger UI's configuration is in `swagger-initializer.js`, because it includes functions.
+static SWAGGER_UI_CONFIG: LazyLock<Arc<utoipa_swagger_ui::Config<'static>>> = LazyLock::new(Arc::default);
 
 /// Get the `OpenAPI` document.
 #[utoipa::path(get, path = "/openapi.json", tag = "docs",
@@ -100,6 +100,10 @@ pub(super) async fn swagger_ui(ctx: HttpRequestContext) -> Result<HttpResponse, 
     let file = ctx.request.uri().path().strip_prefix(SWAGGER_UI_PATH).ok_or(HttpError::UnknownPath)?;
     if let Some(notices) = licenses::find(file) {
         return Ok(HttpResponse::Ok().content_type(ContentType::plaintext()).body(notices));
+    }
+    if file == "swagger-initializer.js" {
+        let script = include_str!("openapi/swagger-initializer.js");
+        return Ok(HttpResponse::Ok().content_type("text/javascript; charset=utf-8").body(script));
     }
 
     let found = utoipa_swagger_ui::serve(file, Arc::clone(&SWAGGER_UI_CONFIG))
