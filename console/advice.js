@@ -1,7 +1,8 @@
 // Shows the server's advice, in the user's language. The console finds no problems itself.
 
 import { nameOf, session } from './api.js';
-import { TARGET, code, count, h, icon, shellQuote } from './dom.js';
+import { translateComments } from './comments.js';
+import { TARGET, code, count, h, icon, shellQuote, size } from './dom.js';
 import { addTexts, t } from './i18n.js';
 
 /**
@@ -13,7 +14,7 @@ import { addTexts, t } from './i18n.js';
  */
 
 const REPORTED = ['Node {id} reports: {reason}', '节点 {id} 报告：{reason}'];
-const INSECURE = ['Security warning: {message}', '安全警告：{message}'];
+const INSECURE = 'Security warning: {message}';
 // The keys include the codes of the server's advice.
 const ISSUES = {
   more: ['If that does not help', '如果仍未解决'],
@@ -32,11 +33,11 @@ const ISSUES = {
   preferred_leader: ['Leader priority: {message}', '首选节点未担任领导者：{message}'],
   alarm_nospace: ['Node {id} is out of space. Remove other files from its disk, or delete keys and then compact to the revision that the delete prints.', '节点 {id} 空间不足。请清理其磁盘上的其他文件，或删除键后压缩到该命令输出的修订号。'],
   alarm_corrupt: ['The CORRUPT alarm on node {id} blocks all reads and writes. Disarm it once the data is repaired.', '节点 {id} 的 CORRUPT 告警已阻止所有读写。数据修复后请解除告警。'],
-  low_disk: ['Low disk space: {message}', '节点 {id} 磁盘空间不足：{message}'],
+  low_disk: ['Low disk space: {message}', '节点 {id} 磁盘空间不足，仅剩 {free}。空间耗尽前请清理，否则写入会被拒绝或节点会退出。'],
   upgrade_not_finalized: ['An upgrade is not finalized, so the nodes can still be rolled back. Finalizing it enables the new features and prevents a rollback.', '升级尚未最终确认，节点仍可回滚。确认后将启用新功能，且无法再回滚。'],
-  peer_auth_disabled: INSECURE,
-  tls_disabled: INSECURE,
-  auth_disabled: INSECURE,
+  peer_auth_disabled: [INSECURE, '安全警告：节点 {insecure} 接受未经认证的对等节点，网络上的任何人都能冒充成员。请为所有节点配置集群密钥并一起重启；若已配置，请停止接受未经认证的对等节点。'],
+  tls_disabled: [INSECURE, '安全警告：节点 {insecure} 允许以明文传输客户端数据和密码。请为所有节点配置证书（--cert-file 和 --key-file）并一起重启；若已配置，请在所有客户端改用 TLS 后停用明文。'],
+  auth_disabled: [INSECURE, '安全警告：节点 {insecure} 未启用身份认证，能访问节点的任何人都可以读写所有键。'],
   config_mismatch: ['{message}', '各节点的配置不一致：{message}'],
   archiving_failed: ['{sentence}', '领导者无法维护归档：{message}'],
   backup_stopped: ['{sentence}', '持续备份已停止：{message}'],
@@ -73,6 +74,7 @@ function survivorOptions(members) {
 function issueOf({ code: kind, severity, node_id: id, message, steps }, members) {
   const member = members.find((one) => one.id === id);
   const status = member?.status ?? {};
+  const hasWarning = (one) => one.status?.security_warnings?.some((warning) => warning.code === kind);
   const values = {
     id,
     message,
@@ -80,11 +82,13 @@ function issueOf({ code: kind, severity, node_id: id, message, steps }, members)
     name: member?.name ? `${id} (${member.name})` : id,
     addr: member?.client_addr,
     reason: status[kind] ?? status.not_ready_reason,
+    insecure: members.filter(hasWarning).map((one) => one.id).join('、'),
+    free: size(Math.min(status.disk_free_bytes ?? 0, ...(status.low_disks ?? []).map((disk) => disk.free_bytes))),
     lag: count(member?.lag ?? 0),
     days: Math.max(0, status.cert_expires_in_days ?? 0),
   };
 
-  const commands = steps.map((step) =>
+  const commands = steps.map(translateComments).map((step) =>
     step.replaceAll(/\{cluster\}|\{target\}/g, () => TARGET).replaceAll('{node}', () => survivorOptions(members)),
   );
   return {

@@ -51,6 +51,7 @@ static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
         "api.js",
         "app.js",
         "chart.js",
+        "comments.js",
         "diff.js",
         "dom.js",
         "editor.js",
