@@ -474,6 +474,7 @@ async function write(plan) {
   if (isWriting) return;
   isWriting = true;
 
+  const { signal } = session;
   const all = plan.rows.length;
   let done = 0;
   let limit = MAX_KEYS;
@@ -491,7 +492,8 @@ async function write(plan) {
         if (/too_(large|many)/.test(error.code) && length > 1) limit = length >> 1;
         else if (error.code !== 'lease_not_found' || !handleExpiredLease(plan, error.details?.lease)) throw error;
       } finally {
-        storePlan(plan);
+        // A change of user has removed the plan.
+        if (!signal.aborted) storePlan(plan);
       }
     }
     toast([counted('undo.done', done), done < all && t('undo.left', { n: all - done })], 'ok');
