@@ -10,7 +10,7 @@
 //! ```
 //!
 //! The documentation of these types is also the `OpenAPI` description. Responses with keys or values are not here:
-//! the server serializes those from borrowed data, and the client decodes them into bytes.
+//! the server serializes those from borrowed data, and the client decodes them into bytes and [`Item`]s.
 
 mod advice;
 mod backup;
@@ -18,6 +18,7 @@ mod backup_verdict;
 mod bytes_field;
 mod cluster;
 mod error_code;
+mod item;
 mod kv;
 mod load;
 mod maintenance;
@@ -29,6 +30,7 @@ pub use backup_verdict::*;
 pub use bytes_field::*;
 pub use cluster::*;
 pub use error_code::*;
+pub use item::*;
 pub use kv::*;
 pub use load::*;
 pub use maintenance::*;

@@ -263,14 +263,15 @@ impl VersionBody {
     fn into_key_version(self, key: &[u8]) -> KeyVersion {
         let item = match self.kind {
             Kind::Delete => None,
-            Kind::Put => Some(Item {
-                key: Bytes::copy_from_slice(key),
-                value: text_or_base64(self.value, self.value_base64),
-                create_revision: self.create_revision.unwrap_or(self.revision),
-                mod_revision: self.revision,
-                version: self.version.unwrap_or(1),
-                lease: self.lease,
-            }),
+            Kind::Put => {
+                let key = Bytes::copy_from_slice(key);
+                let value = text_or_base64(self.value, self.value_base64);
+                let created = self.create_revision.unwrap_or(self.revision);
+                Some(
+                    Item::new(key, value, created, self.revision, self.version.unwrap_or(1))
+                        .with_lease(self.lease),
+                )
+            }
         };
         KeyVersion { revision: self.revision, item, time_ms: self.time_ms, author: self.author }
     }
@@ -298,14 +299,7 @@ mod tests {
         let options = HistoryOptions { before: Some(9), limit: Some(2), ..HistoryOptions::default() };
         let history = client(&node).history("a/b", options).await.unwrap();
         assert_eq!(node.requests()[0].target, "/v1/history/a%2Fb?before=9&limit=2");
-        let item = Item {
-            key: "a/b".into(),
-            value: Some(vec![0xff].into()),
-            create_revision: 3,
-            mod_revision: 7,
-            version: 2,
-            lease: Some(4),
-        };
+        let item = Item::new("a/b".into(), Some(vec![0xff].into()), 3, 7, 2).with_lease(Some(4));
         let versions = vec![
             KeyVersion { revision: 8, item: None, time_ms: Some(5_000), author: None },
             KeyVersion { revision: 7, item: Some(item), time_ms: None, author: None },

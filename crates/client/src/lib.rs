@@ -43,6 +43,7 @@ pub use builder::{Builder, Client, DEFAULT_TIMEOUT};
 pub use changes::{ChangedKeys, Changes, ChangesOptions};
 pub use error::{Error, UnavailableCause};
 pub use history::{Author, History, HistoryOptions, KeyVersion, RevisionLookup};
+#[doc(inline)]
 pub use item::{Item, insert_bytes};
 pub use keep_alive::KeepAlive;
 pub use kv::{Condition, Consistency, DeleteOptions, Found, GetOptions, PutOptions, new_idempotency_key};

@@ -129,14 +129,7 @@ async fn every_result_type_parses() {
     let (_node, client) = node([Step::reply(200, document.clone())]).await;
     let response = client.txn(&Txn::new()).await.unwrap();
     assert_eq!(response.document(), &document);
-    let item = Item {
-        key: "a".into(),
-        value: Some("1".into()),
-        create_revision: 2,
-        mod_revision: 3,
-        version: 2,
-        lease: None,
-    };
+    let item = Item::new("a".into(), Some("1".into()), 2, 3, 2);
     let put = |previous| OperationResult::Put { revision: 9, previous };
     let expected = [
         put(Some(item.clone())),
