@@ -1,19 +1,10 @@
 //! Decides which keys get a revision of their own when a command changes many.
-//!
-//! Kubernetes assumes one object per revision. When kube-apiserver ends a slow watch, the informer resumes after the
-//! revision of its last event, and so misses the rest of that revision without noticing. Other keys need no such care.
 
 use kvorum_client::{Client, Error, ListOptions, Range};
+use kvorum_undo::kubernetes::{self, REGISTRY, ROOT};
 
 use crate::failure::Failure;
 use crate::output::escape;
-
-/// kube-apiserver's default `--etcd-prefix`.
-const REGISTRY: &str = "/registry/";
-/// kube-apiserver starts any other prefix with this too.
-const ROOT: &str = "/";
-/// The key that kube-apiserver writes at each compaction, whatever its prefix is.
-const COMPACTION_KEY: &str = "compact_rev_key";
 
 /// What a command prints before it changes one key per revision.
 pub(crate) const NOTICE: &str =
@@ -36,8 +27,8 @@ impl OnePerRevision {
         if let Some(choice) = self.one_per_revision {
             return Ok(if choice { SplitKeys::ALL } else { SplitKeys::NONE });
         }
-        let has_other_prefix = has_keys(client, COMPACTION_KEY).await? && !has_keys(client, REGISTRY).await?;
-        Ok(SplitKeys { prefix: Some(if has_other_prefix { ROOT } else { REGISTRY }) })
+        let prefix = kubernetes::prefix(async |prefix| has_keys(client, prefix).await).await?;
+        Ok(SplitKeys { prefix: Some(prefix) })
     }
 
     /// Returns whether each of `keys` gets its own revision, for a command that promises a single one.

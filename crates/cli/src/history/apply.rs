@@ -18,11 +18,10 @@ use serde_json::json;
 
 use self::source::Source;
 use self::write::{Plan, Written};
-use super::compare::Comparison;
 use super::render::Printer;
 use super::selection::Selection;
 use super::shell_hint::ReusableOptions;
-use super::state::State;
+use super::state::{State, compare};
 use super::undo_selection::KeySample;
 use crate::args::{ClientArgs, LONG_TIMEOUT, bytes, help};
 use crate::failure::{Exit, Failure};
@@ -174,7 +173,7 @@ async fn preview(
 ) -> Result<Preview, Failure> {
     let (wanted, leased_in_source) = source.into_state();
     let now = State::now(client, keys).await?;
-    let mut comparison = Comparison::open(&now, &wanted, keys, false).await?;
+    let mut comparison = compare(&now, &wanted, keys, false).await?;
 
     // Values can be secrets, so they stay out of the log of a job unless it asks for them.
     let shows_values = args.dry_run || (args.needs_confirmation() && io.terminal.is_available());

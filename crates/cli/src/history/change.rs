@@ -4,8 +4,7 @@
 
 use bytes::Bytes;
 use kvorum_client::{Compare, ErrorCode, Get, Operation, Put, Range, Relation, Target, Txn};
-
-use super::compare::Difference;
+use kvorum_undo::Difference;
 
 /// Error codes of transactions rejected for their size.
 pub(super) const SIZE_LIMIT_CODES: [ErrorCode; 5] = [

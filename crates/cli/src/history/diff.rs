@@ -4,10 +4,9 @@ use std::ffi::OsString;
 
 use clap::Args;
 
-use super::compare::Comparison;
 use super::render::Printer;
 use super::selection::PrefixArg;
-use super::state::State;
+use super::state::{State, compare};
 use super::{ArchiveArgs, StoredState};
 use crate::args::{ClientArgs, help};
 use crate::failure::Failure;
@@ -88,7 +87,7 @@ pub(crate) async fn diff(args: DiffArgs, io: &mut Io<'_>) -> Result<(), Failure>
 
     let mut printer = Printer::new(args.keys_only);
     // Fail on an unreadable state before printing anything.
-    let mut comparison = Comparison::open(&from, &to, &keys, args.keys_only).await?;
+    let mut comparison = compare(&from, &to, &keys, args.keys_only).await?;
     Printer::begin(io, &from, &to)?;
     while let Some(found) = comparison.next().await? {
         printer.print(io, &found)?;

@@ -9,7 +9,6 @@ mod apply;
 mod authors;
 mod change;
 mod changes;
-mod compare;
 mod deletions;
 mod diff;
 mod line_diff;

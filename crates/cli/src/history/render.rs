@@ -2,11 +2,11 @@
 
 use kvorum_client::Item;
 use kvorum_json::{Field, Fields};
+use kvorum_undo::Difference;
 use kvorum_units::{common_prefix_len, first_chars, reveal};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
-use super::compare::Difference;
 use super::line_diff::LineDiff;
 use super::state::State;
 use crate::args::Format;

@@ -9,6 +9,7 @@ use kvorum_client::{
     Client, Error, ErrorCode, Get, Item, ListOptions, Operation, OperationResult, Range, RevisionLookup,
     Scan, Txn,
 };
+use kvorum_undo::{Comparison, StateReader};
 use serde_json::{Value, json};
 
 use super::StoredState;
@@ -132,7 +133,8 @@ impl State {
                 let range = keys.range();
                 let revision = Some(live.revision);
                 let options = ListOptions { range, revision, keys_only, ..ListOptions::default() };
-                Reader::Live(Box::new(live.client.scan(options)))
+                let values = Box::new(ValueReader::new(live.client.clone(), live.revision));
+                Reader::Live { scan: Box::new(live.client.scan(options)), values }
             }
             Self::Stored(past) => Reader::Stored {
                 past: past.clone(),
@@ -143,12 +145,17 @@ impl State {
             Self::Listed { items, .. } => Reader::Listed { items: Arc::clone(items), next: 0 },
         }
     }
+}
 
-    /// Returns a reader for the values that [`Self::read`] has omitted, which only a live state does.
-    pub(super) fn value_reader(&self) -> Option<ValueReader<'_>> {
-        let Self::Live(live) = self else { return None };
-        Some(ValueReader::new(&live.client, live.revision))
-    }
+/// Starts comparing `keys` in two states.
+pub(super) async fn compare(
+    from: &State,
+    to: &State,
+    keys: &Selection,
+    keys_only: bool,
+) -> Result<Comparison<Reader>, Failure> {
+    let is_same_history = from.is_live() && to.is_live();
+    Comparison::open(from.read(keys, is_same_history), to.read(keys, is_same_history), keys_only).await
 }
 
 /// Reads a few dozen keys at `revision`. Returns one element per key, `None` if the key is absent.
@@ -193,16 +200,17 @@ pub(super) async fn read_items(
 /// Yields a state's keys in order, holding one page at a time.
 #[derive(Debug)]
 pub(super) enum Reader {
-    Live(Box<Scan>),
+    Live { scan: Box<Scan>, values: Box<ValueReader> },
     Stored { past: StoredState, keys: Selection, last: Option<Bytes>, page: vec::IntoIter<Item> },
     Listed { items: Arc<[Item]>, next: usize },
 }
 
-impl Reader {
-    /// Returns the next item, or `None` at the end.
-    pub(super) async fn next(&mut self) -> Result<Option<Item>, Failure> {
+impl StateReader for Reader {
+    type Error = Failure;
+
+    async fn next(&mut self) -> Result<Option<Item>, Failure> {
         match self {
-            Self::Live(scan) => scan.try_next().await.map_err(read_failure),
+            Self::Live { scan, .. } => scan.try_next().await.map_err(read_failure),
             Self::Stored { past, keys, last, page } => {
                 if page.as_slice().is_empty() {
                     let found = past
@@ -219,6 +227,18 @@ impl Reader {
             }
             Self::Listed { items, next } => Ok(items.get(*next).cloned().inspect(|_| *next += 1)),
         }
+    }
+
+    fn announce(&mut self, key: &Bytes, position: usize) {
+        if let Self::Live { values, .. } = self {
+            values.announce(key.clone(), position);
+        }
+    }
+
+    async fn read_values(&mut self, items: Vec<&mut Item>) -> Result<(), Failure> {
+        // Only a live state omits values.
+        let Self::Live { values, .. } = self else { return Ok(()) };
+        values.read(items).await
     }
 }
 

@@ -11,6 +11,7 @@ use clap::Args;
 use futures_util::FutureExt as _;
 use kvorum_archive::Target;
 use kvorum_client::ErrorCode;
+use kvorum_undo::Rules;
 use serde_json::json;
 
 use super::authors::Authors;
@@ -172,17 +173,13 @@ impl UndoArgs {
             return Err(Failure::usage("--until is earlier than --since").hint("swap them"));
         }
 
-        Ok(UndoSpec {
-            keys,
-            now,
-            past,
-            until,
+        let rules = Rules {
+            since: past.is_live().then_some(past.revision()),
             delete_created: self.delete_created,
-            include_leased: self.include_leased || self.include_expired,
+            include_leased: self.include_leased,
             include_expired: self.include_expired,
-            client,
-            leases: RefCell::default(),
-        })
+        };
+        Ok(UndoSpec { keys, now, past, until, rules, client, leases: RefCell::default() })
     }
 }
 

@@ -15,10 +15,10 @@ use std::path::{Path, PathBuf};
 
 use kvorum_client::Item;
 use kvorum_json::Fields;
+use kvorum_undo::Difference;
 use rustix::process::geteuid;
 use tempfile::NamedTempFile;
 
-use super::compare::Difference;
 use super::undo_writer::TxnSize;
 use crate::atomic_file::{private, remove_abandoned, suffixed, sync_parent_dir, temporary};
 use crate::failure::Failure;

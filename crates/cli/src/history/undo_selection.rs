@@ -1,27 +1,18 @@
-//! Selects which differences `undo` reverts and which it skips.
-//!
-//! One user may make both the mistake and later intended changes, so revisions decide. A key created after the
-//! target point in time is assumed to be intentional, even if it replaces a deleted one. If the mistake has a known end, so
-//! is every key written after that end.
-//!
-//! A leased key represents a running program, not data: it may be a position in a lock's queue. Restoring a
-//! released one acquires the lock for a program that did not request it, and deleting a held one grants the
-//! lock to a second program. By default, an undo therefore never creates or deletes a leased key, and never
-//! detaches a key from its lease.
+//! Plans an undo: reads the states, or a saved plan, and applies the [`Rules`] to their differences.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use kvorum_client::{Client, ErrorCode, Item};
+use kvorum_undo::{Cluster, Comparison, Difference, PlannedChange, Rules, Skip, StateReader as _};
 use sha2::{Digest as _, Sha256};
 
-use super::compare::{Comparison, Difference};
 use super::deletions::Deletions;
 use super::selection::Selection;
-use super::state::{Reader, State, read_items};
+use super::state::{Reader, State, compare, read_items};
 use super::undo_plan_file::Plan;
 use crate::failure::Failure;
 use crate::output::{Object, escape, key_json};
@@ -41,12 +32,7 @@ pub(super) struct UndoSpec {
     pub(super) past: State,
     /// The state after the mistake, if that is not the current state.
     pub(super) until: Option<State>,
-    /// Also reverts the creation of keys.
-    pub(super) delete_created: bool,
-    /// Also restores and deletes leased keys.
-    pub(super) include_leased: bool,
-    /// Also restores keys whose lease has expired.
-    pub(super) include_expired: bool,
+    pub(super) rules: Rules,
     pub(super) client: Client,
     /// Caches whether each lease was alive when first looked up. Listing all leases would require permission
     /// to read other users' keys.
@@ -59,7 +45,7 @@ impl UndoSpec {
         let (mistake_end, source) = if let Some(plan) = saved {
             (plan.revision, Source::Saved(plan))
         } else {
-            let mut comparison = Comparison::open(&self.now, &self.past, &self.keys, false).await?;
+            let mut comparison = compare(&self.now, &self.past, &self.keys, false).await?;
             comparison.compares_leases = true;
             let mut until = None;
             if let Some(state) = &self.until {
@@ -70,21 +56,26 @@ impl UndoSpec {
             (self.until.as_ref().unwrap_or(&self.now).revision(), Source::History(history))
         };
         let deletions = Deletions::new(&self.client, &self.keys.key, mistake_end);
-        Ok(UndoPlanner { spec: self, source, deletions, skipped: Skipped::default() })
+        Ok(UndoPlanner {
+            source,
+            cluster: LiveCluster { spec: self, deletions },
+            skipped: Skipped::default(),
+        })
     }
 
     /// Returns the plan's file name, which is stable for the same undo on the same cluster.
     pub(super) fn plan_name(&self, cluster_id: Option<&str>) -> String {
         let points = (self.past.origin(), self.past.revision(), self.until.as_ref().map(State::revision));
-        let options = [self.keys.is_prefix, self.delete_created, self.include_leased, self.include_expired];
+        let Rules { delete_created, include_leased, include_expired, .. } = self.rules;
+        let options =
+            [self.keys.is_prefix, delete_created, include_leased || include_expired, include_expired];
         let identity = serde_json::json!([cluster_id, self.keys.key.as_ref(), points, options]);
         let hash = HEXLOWER.encode(&Sha256::digest(identity.to_string()));
         format!("{hash:.24}.plan")
     }
 
-    /// Returns whether the key's lease in the past state has since expired.
-    pub(super) async fn lease_expired(&self, difference: &Difference) -> Result<bool, Failure> {
-        let Some(lease) = difference.to.as_ref().and_then(|past| past.lease) else { return Ok(false) };
+    /// Returns whether `lease` has expired.
+    pub(super) async fn has_expired(&self, lease: i64) -> Result<bool, Failure> {
         if let Some(is_alive) = self.leases.borrow().get(&lease) {
             return Ok(!is_alive);
         }
@@ -96,28 +87,32 @@ impl UndoSpec {
         self.leases.borrow_mut().insert(lease, is_alive);
         Ok(!is_alive)
     }
+}
 
-    /// Returns whether the key is skipped only because the mistake created it.
-    fn keeps_as_created(&self, difference: &Difference) -> bool {
-        let mistake_end = self.until.as_ref().unwrap_or(&self.now).revision();
-        let is_written_later = mod_revision(difference.from.as_ref()) > Some(mistake_end);
-        !self.delete_created && self.is_new(difference) && !is_written_later
+/// Makes the reads that the rules need with the client.
+struct LiveCluster<'a> {
+    spec: &'a UndoSpec,
+    /// Deletions made after the mistake.
+    deletions: Deletions<'a>,
+}
+
+impl Cluster for LiveCluster<'_> {
+    type Error = Failure;
+
+    async fn has_expired(&mut self, lease: i64) -> Result<bool, Failure> {
+        self.spec.has_expired(lease).await
     }
 
-    /// Returns whether the current key was created after the past state.
-    fn is_new(&self, Difference { from: now, to: past, .. }: &Difference) -> bool {
-        // A stored state may come from another cluster, whose revisions are not comparable.
-        let is_later = |now: &Item| self.past.is_live() && now.create_revision > self.past.revision();
-        now.as_ref().is_some_and(|now| past.is_none() || is_later(now))
+    async fn deleted_again(&mut self, keys: &[Bytes]) -> Result<HashSet<Bytes>, Failure> {
+        self.deletions.advance(self.spec.now.revision()).await?;
+        self.deletions.find_deleted(keys).await
     }
 }
 
 /// Iterates over the differences between the current and the past state that should be written.
 pub(super) struct UndoPlanner<'a> {
-    spec: &'a UndoSpec,
     source: Source<'a>,
-    /// Deletions made after the mistake.
-    deletions: Deletions<'a>,
+    cluster: LiveCluster<'a>,
     skipped: Skipped,
 }
 
@@ -151,16 +146,16 @@ pub(super) struct Batch {
     pub(super) leased: Vec<Difference>,
 }
 
-/// Differences, each paired with whether its key was written after the mistake.
-type Candidates = Vec<(Difference, bool)>;
+/// Differences to which only the rules on revisions have been applied.
+type Candidates = Vec<PlannedChange>;
 
 enum Source<'a> {
-    History(Box<HistoryCursor<'a>>),
+    History(Box<HistoryCursor>),
     Saved(&'a mut Plan),
 }
 
-struct HistoryCursor<'a> {
-    comparison: Comparison<'a>,
+struct HistoryCursor {
+    comparison: Comparison<Reader>,
     /// The next key of the state after the mistake, and a reader for the remaining keys.
     until: Option<(Option<Item>, Reader)>,
 }
@@ -169,24 +164,20 @@ fn mod_revision(item: Option<&Item>) -> Option<i64> {
     item.map(|item| item.mod_revision)
 }
 
-impl HistoryCursor<'_> {
+impl HistoryCursor {
     async fn next(&mut self, spec: &UndoSpec) -> Result<Option<Candidates>, Failure> {
         let Some(found) = self.comparison.next().await? else { return Ok(None) };
         let mut candidates = Vec::new();
         for difference in found {
-            let mut is_newer = !spec.delete_created && spec.is_new(&difference);
-            if let Some((next, reader)) = &mut self.until {
-                while next.as_ref().is_some_and(|item| item.key < difference.key) {
-                    *next = reader.next().await?;
-                }
-                let then = mod_revision(next.as_ref().filter(|item| item.key == difference.key));
-                if then == mod_revision(difference.to.as_ref()) {
-                    // The mistake did not modify this key.
-                    continue;
-                }
-                is_newer |= then != mod_revision(difference.from.as_ref());
+            let Some((next, reader)) = &mut self.until else {
+                candidates.push(spec.rules.candidate(difference));
+                continue;
+            };
+            while next.as_ref().is_some_and(|item| item.key < difference.key) {
+                *next = reader.next().await?;
             }
-            candidates.push((difference, is_newer));
+            let at_end = next.as_ref().filter(|item| item.key == difference.key);
+            candidates.extend(spec.rules.candidate_until(difference, at_end));
         }
         Ok(Some(candidates))
     }
@@ -208,7 +199,8 @@ async fn next_saved(plan: &mut Plan, spec: &UndoSpec) -> Result<Option<Candidate
     let candidates = planned.into_iter().zip(present).filter_map(|(planned, now)| {
         let is_newer = mod_revision(now.as_ref()) != mod_revision(planned.from.as_ref());
         let is_restored = is_newer && now.as_ref().map(Item::value) == planned.to.as_ref().map(Item::value);
-        (!is_restored).then_some((Difference { from: now, ..planned }, is_newer))
+        let skip = is_newer.then_some(Skip::Newer);
+        (!is_restored).then_some(PlannedChange { difference: Difference { from: now, ..planned }, skip })
     });
     Ok(Some(candidates.collect()))
 }
@@ -216,45 +208,27 @@ async fn next_saved(plan: &mut Plan, spec: &UndoSpec) -> Result<Option<Candidate
 impl UndoPlanner<'_> {
     /// Returns the next batch, which may be empty, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Batch>, Failure> {
-        let spec = self.spec;
+        let spec = self.cluster.spec;
         let candidates = match &mut self.source {
             Source::History(cursor) => cursor.next(spec).await?,
             Source::Saved(plan) => next_saved(plan, spec).await?,
         };
         let Some(candidates) = candidates else { return Ok(None) };
 
-        // Select each candidate, or skip it for the first reason that applies.
         let mut batch = Batch::default();
-        for (difference, is_newer) in candidates {
-            let lease_expired = spec.lease_expired(&difference).await?;
-            if lease_expired && difference.is_lease_only() {
-                // Only the lease differs, and the old one has expired.
-                continue;
-            }
-            if is_newer && matches!(self.source, Source::History(_)) && spec.keeps_as_created(&difference) {
-                self.skipped.created.add(difference.key);
-            } else if is_newer {
-                self.skipped.newer.add(difference.key);
-            } else if lease_expired && !spec.include_expired {
-                self.skipped.expired.add(difference.key.clone());
-                batch.leased.push(difference);
-            } else if difference.changes_lease_holder() && !spec.include_leased {
-                self.skipped.leased.add(difference.key.clone());
-                batch.leased.push(difference);
-            } else {
-                batch.selected.push(difference);
-            }
-        }
-
-        // A key that is absent now may have been put and deleted after the mistake. Comparing states does not show
-        // that, so look for the deletion.
-        let absent = batch.selected.iter().filter(|difference| difference.from.is_none());
-        let absent: Vec<_> = absent.map(|difference| difference.key.clone()).collect();
-        if !absent.is_empty() {
-            self.deletions.advance(spec.now.revision()).await?;
-            let deleted = self.deletions.find_deleted(&absent).await?;
-            for difference in batch.selected.extract_if(.., |difference| deleted.contains(&difference.key)) {
-                self.skipped.newer.add(difference.key);
+        for PlannedChange { difference, skip } in spec.rules.select(&mut self.cluster, candidates).await? {
+            match skip {
+                None => batch.selected.push(difference),
+                Some(Skip::Created) => self.skipped.created.add(difference.key),
+                Some(Skip::Newer) => self.skipped.newer.add(difference.key),
+                Some(Skip::Expired) => {
+                    self.skipped.expired.add(difference.key.clone());
+                    batch.leased.push(difference);
+                }
+                Some(Skip::Leased) => {
+                    self.skipped.leased.add(difference.key.clone());
+                    batch.leased.push(difference);
+                }
             }
         }
         Ok(Some(batch))
@@ -262,7 +236,7 @@ impl UndoPlanner<'_> {
 
     /// Returns the skipped keys.
     pub(super) fn finish(self) -> Skipped {
-        Skipped { is_uncertain: self.deletions.is_uncertain, ..self.skipped }
+        Skipped { is_uncertain: self.cluster.deletions.is_uncertain, ..self.skipped }
     }
 }
 

@@ -13,10 +13,10 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use kvorum_client::{Error, ErrorCode, OperationResult, TxnResponse};
+use kvorum_undo::Difference;
 use serde_json::Value;
 
 use super::change::{Change, SIZE_LIMIT_CODES, each_if_unchanged};
-use super::compare::Difference;
 use super::deletions::Deletions;
 use super::state::current_revision;
 use super::undo_selection::{KeySample, UndoSpec};
@@ -128,7 +128,10 @@ impl<'a> Writer<'a> {
 
     /// Queues a change from the difference's `from` state, which guards it, to its `to` state.
     pub(super) async fn add(&mut self, difference: Difference) -> Result<(), Failure> {
-        let lease_expired = self.spec.lease_expired(&difference).await?;
+        let lease_expired = match difference.past_lease() {
+            Some(lease) => self.spec.has_expired(lease).await?,
+            None => false,
+        };
         self.size.add(&difference);
         self.size.is_exclusive |= self.split.contains(&difference.key);
         self.pending.push(Change::new(difference, lease_expired));
@@ -221,10 +224,10 @@ impl<'a> Writer<'a> {
             }
             found = true;
             change.lease_expired = true;
-            if !self.spec.include_expired {
+            if !self.spec.rules.include_expired {
                 self.conflicts.add(change.key.clone());
             }
-            self.spec.include_expired
+            self.spec.rules.include_expired
         });
         found
     }

@@ -21,8 +21,9 @@ const POINT_READ_BYTES: usize = 2 << 10;
 const MAX_BOUND_BYTES: usize = 1 << 10;
 
 /// Reads values from the live cluster at one revision, in key order.
-pub(super) struct ValueReader<'a> {
-    client: &'a Client,
+#[derive(Debug)]
+pub(super) struct ValueReader {
+    client: Client,
     revision: i64,
     /// The announced keys whose values have not been fetched, with their positions.
     wanted: VecDeque<(Bytes, usize)>,
@@ -32,8 +33,8 @@ pub(super) struct ValueReader<'a> {
     max_spread: usize,
 }
 
-impl<'a> ValueReader<'a> {
-    pub(super) fn new(client: &'a Client, revision: i64) -> Self {
+impl ValueReader {
+    pub(super) fn new(client: Client, revision: i64) -> Self {
         Self { client, revision, wanted: VecDeque::new(), fetched: VecDeque::new(), max_spread: MAX_SPREAD }
     }
 
@@ -69,7 +70,7 @@ impl<'a> ValueReader<'a> {
         // Fewer are left if an earlier response has omitted a key.
         let count = count.min(self.wanted.len());
         let keys: Vec<_> = self.wanted.drain(..count).map(|(key, _)| key).collect();
-        self.fetched.extend(read_items(self.client, self.revision, &keys).await?.into_iter().flatten());
+        self.fetched.extend(read_items(&self.client, self.revision, &keys).await?.into_iter().flatten());
         Ok(())
     }
 

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use kvorum_client::{Client, Item};
+use kvorum_undo::StateReader as _;
 
 use super::{consul, directory};
 use crate::failure::Failure;

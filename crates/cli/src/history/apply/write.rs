@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use kvorum_client::{Client, Error, ErrorCode};
+use kvorum_undo::{Difference, StateReader as _};
 use serde_json::{Value, json};
 
 use super::unchanged;
 use crate::failure::{Exit, Failure};
 use crate::history::change::{CONFLICT, Change, SIZE_LIMIT_CODES, all_or_nothing};
-use crate::history::compare::Difference;
 use crate::history::selection::Selection;
 use crate::history::state::State;
 use crate::history::undo_selection::KeySample;
