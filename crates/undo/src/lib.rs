@@ -3,7 +3,6 @@
 //! `kvorum undo` and `GET /v1/undo-plan` both plan with this crate. It does no I/O and writes nothing: its user
 //! supplies the reads, as a [`StateReader`] for each state and a [`Cluster`] for what the states do not show.
 
-#[path = "../../cli/src/history/compare.rs"]
 mod compare;
 pub mod kubernetes;
 mod rules;
