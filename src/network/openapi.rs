@@ -16,7 +16,7 @@ use super::error::HttpError;
 use super::http::request::HttpRequestContext;
 use super::v1::{
     alarms, auth, backup, batch, changes, compaction, credentials, history, kv, lease_details, leases,
-    quotas, stamps, stats, txn, usage, watch,
+    quotas, stamps, stats, txn, undo_plan, usage, watch,
 };
 use super::{api, console, management, status};
 
@@ -30,7 +30,7 @@ const SWAGGER_UI_PATH: &str = "/docs/";
     paths(
         api::write, api::read, api::read_all,
         kv::put, kv::get, kv::delete, kv::list, history::history, history::revision_time, changes::changes,
-        usage::usage, compaction::compact, compaction::bump_revision,
+        undo_plan::plan, usage::usage, compaction::compact, compaction::bump_revision,
         txn::txn, batch::batch, watch::watch, stamps::issue,
         leases::grant, leases::list, lease_details::list, leases::get, leases::keep_alive, leases::revoke,
         management::init, management::add_learner, management::change_membership,

@@ -21,7 +21,7 @@ use super::http::metrics::{CLIENT_CLOSED, HttpMetrics, status_label};
 use super::http::request::{HttpRequestContext, PublicRequest};
 use super::v1::{
     alarms, auth, backup, batch, changes, compaction, credentials, history, kv, lease_details, leases,
-    quotas, stamps, stats, txn, usage, watch,
+    quotas, stamps, stats, txn, undo_plan, usage, watch,
 };
 use super::{api, console, management, openapi, status};
 use crate::admission::request_metrics::RequestTimer;
@@ -88,6 +88,7 @@ impl RouteTable {
         table.on(Method::GET, "/v1/lease-details", lease_details::list);
         table.on_tail(Method::GET, "/v1/history/{key}", history::history);
         table.on(Method::GET, "/v1/changes", changes::changes);
+        table.on(Method::GET, "/v1/undo-plan", undo_plan::plan);
         table.on(Method::GET, "/v1/usage", usage::usage);
         table.on(Method::GET, "/v1/revision", history::revision_time);
         table.on(Method::POST, "/v1/compact", compaction::compact);

@@ -26,6 +26,7 @@ mod memory;
 mod quotas;
 mod read_index;
 mod strangers;
+mod undo;
 mod writes;
 
 use std::fmt;

@@ -23,6 +23,7 @@ mod load;
 mod metrics_history;
 mod security_warnings;
 mod stats;
+mod undo_plan;
 mod validate;
 
 use std::sync::Arc;
@@ -72,6 +73,7 @@ pub use metrics_history::{HistoryStep, STEP_MS, StepMetrics};
 pub use security_warnings::ListenAddrs;
 use status::Round;
 pub use status::{Identity, StateHash};
+pub use undo_plan::{UndoAction, UndoChange, UndoPage, UndoQuery};
 
 /// The node's service layer: its components, plus authentication and admission control.
 pub struct Service {

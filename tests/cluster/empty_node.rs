@@ -14,7 +14,7 @@ use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
 
 /// Requests that a node serves from its own state: method, path and body.
-const LOCAL_READS: [(&str, &str, &str); 12] = [
+const LOCAL_READS: [(&str, &str, &str); 13] = [
     ("POST", "/read", r#""k""#),
     ("GET", "/read-all", ""),
     ("GET", "/v1/kv/k?consistency=local", ""),
@@ -22,6 +22,7 @@ const LOCAL_READS: [(&str, &str, &str); 12] = [
     ("POST", "/v1/txn?consistency=local", r#"{"then":[{"get":{"key":"k"}}]}"#),
     ("GET", "/v1/history/k?consistency=local", ""),
     ("GET", "/v1/changes?consistency=local", ""),
+    ("GET", "/v1/undo-plan?since=1&consistency=local", ""),
     ("GET", "/v1/leases?consistency=local", ""),
     ("GET", "/v1/leases/7?consistency=local", ""),
     ("GET", "/v1/backup?consistency=local", ""),

@@ -130,7 +130,8 @@ pub(in crate::network) async fn changes(ctx: HttpRequestContext) -> Result<HttpR
     streaming_body::respond_json(&ctx, permit, &mut HttpResponse::Ok(), source, write).await
 }
 
-fn parse_limit(query: &Query, name: &str, default: usize) -> Result<usize, HttpError> {
+/// Parses the parameter `name` as a number from 1 to [`MAX_LIMIT`].
+pub(super) fn parse_limit(query: &Query, name: &str, default: usize) -> Result<usize, HttpError> {
     let Some(value) = query.number(name, 1)? else { return Ok(default) };
     let value = usize::try_from(value).ok().filter(|value| *value <= MAX_LIMIT);
     value.ok_or_else(|| HttpError::invalid(format!("{name} must be at most {MAX_LIMIT}")))

@@ -542,10 +542,7 @@ impl ListParams {
     fn range(ctx: &HttpRequestContext, query: &Query) -> Result<Option<(Bytes, Option<Bytes>)>, HttpError> {
         ctx.check_query_keys(query, &["prefix", "start", "end", "separator"])?;
         let prefix = query.bytes("prefix");
-        let start = query.bytes("start");
-        let end = query.bytes("end");
-
-        let has_bounds = start.is_some() || end.is_some();
+        let has_bounds = query.has("start") || query.has("end");
         if prefix.is_none() && !has_bounds {
             return Ok(None);
         }
@@ -555,15 +552,18 @@ impl ListParams {
             ));
         }
 
-        // Intersect the bounds with the prefix. An empty end is unbounded.
-        let within = KeyRange::prefix(prefix.cloned().unwrap_or_default());
-        let start = start.cloned().unwrap_or_default().max(within.start().clone());
-        let end = end.filter(|end| !end.is_empty()).cloned().into_iter().chain(within.end()).min();
-        if end.as_ref().is_some_and(|end| *end <= start) {
-            return Err(HttpError::invalid(
-                "end must come after start in bytewise order, and within any prefix",
-            ));
-        }
-        Ok(Some((start, end)))
+        bounds_within_prefix(query).map(Some)
     }
+}
+
+/// Returns the start and exclusive end of the keys that satisfy all of `prefix`, `start` and `end`. An empty end is
+/// unbounded.
+pub(super) fn bounds_within_prefix(query: &Query) -> Result<(Bytes, Option<Bytes>), HttpError> {
+    let within = KeyRange::prefix(query.bytes("prefix").cloned().unwrap_or_default());
+    let start = query.bytes("start").cloned().unwrap_or_default().max(within.start().clone());
+    let end = query.bytes("end").filter(|end| !end.is_empty()).cloned().into_iter().chain(within.end()).min();
+    if end.as_ref().is_some_and(|end| *end <= start) {
+        return Err(HttpError::invalid("end must come after start in bytewise order, and within any prefix"));
+    }
+    Ok((start, end))
 }

@@ -17,5 +17,6 @@ pub(super) mod quotas;
 pub(super) mod stamps;
 pub(super) mod stats;
 pub(super) mod txn;
+pub(super) mod undo_plan;
 pub(super) mod usage;
 pub(super) mod watch;

@@ -49,7 +49,7 @@ const AUTHENTICATED_ROUTES: [&str; 18] = [
 ];
 
 /// Routes that need only key permissions.
-const KEY_ROUTES: [&str; 17] = [
+const KEY_ROUTES: [&str; 18] = [
     "POST /write",
     "POST /read",
     "GET /read-all",
@@ -60,6 +60,7 @@ const KEY_ROUTES: [&str; 17] = [
     "PUT /v1/kv/{key}",
     "DELETE /v1/kv/{key}",
     "GET /v1/history/{key}",
+    "GET /v1/undo-plan",
     "GET /v1/usage",
     "POST /v1/txn",
     "GET /v1/quotas/{prefix}",
@@ -139,6 +140,8 @@ pub(super) async fn routes(cluster: &TestCluster) -> Vec<Route> {
             let name = format!("{method} {path}");
             let target = if name == "GET /v1/auth/can" {
                 "/v1/auth/can?user=root&permission=read&key=a".to_owned()
+            } else if name == "GET /v1/undo-plan" {
+                format!("{path}?since=1")
             } else if name == "DELETE /v1/auth/rotation" {
                 format!("{path}?user=other")
             } else {
