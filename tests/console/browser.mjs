@@ -134,6 +134,8 @@ export const waitForNoText = (page, ...texts) => waitFor(`the page no longer sho
 // Locates a control by its accessible role and name: `control(page, 'button', 'Save')`.
 export const control = (page, role, name) => page.locator(`::-p-aria([name=${JSON.stringify(name)}][role="${role}"])`);
 export const press = (page, name, role = 'button') => control(page, role, name).click();
+// Presses the undo button, whose label starts with `start` and goes on to name the prefix, revision and options.
+export const pressUndo = (page, start) => page.locator(`button.undo::-p-text(${JSON.stringify(`${start} `)})`).click();
 export const fill = (page, selector, value) => page.locator(selector).fill(value);
 
 // Navigates to a URL fragment.

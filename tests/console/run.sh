@@ -28,6 +28,7 @@ declare -A PARTS=(
     [usage]='sizes are loaded on request and summed over pages'
     [undo]='deletions are found and undone, and later writes are kept'
     [undo_cases]='undo plans what the CLI plans'
+    [compare]='an undo writes what its button names, and times mean what the screen shows'
     [many_keys]='a tree of a million keys opens with few requests'
     [live]='pausing, filtering and failover lose no changes'
     [operations]='leases, backups and load'
@@ -39,8 +40,8 @@ declare -A PARTS=(
     [outage]='with TLS and authentication, the page works through failover and quorum loss'
     [growth]='an open page does not leak memory'
 )
-ORDER=(screens keyboard keys usage undo undo_cases many_keys live operations users logins read_only proxy failover
-    outage growth editor widths)
+ORDER=(screens keyboard keys editor widths usage undo undo_cases compare many_keys live operations users logins
+    read_only proxy failover outage growth)
 
 chosen=("$@")
 ((${#chosen[@]} > 0)) || chosen=("${ORDER[@]}")

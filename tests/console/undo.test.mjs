@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
 import { after, test } from 'node:test';
 
-import { PHONE, a11yViolations, allowWriting, closeBrowser, fill, go, press, textOf, waitForNoText, waitForText, withPage } from './browser.mjs';
+import { PHONE, a11yViolations, allowWriting, closeBrowser, fill, go, press, pressUndo, textOf, waitForNoText, waitForText, withPage } from './browser.mjs';
 import { BINARY, Cluster, waitFor } from './cluster.mjs';
 
 const cluster = await Cluster.start('undo', { size: 1, flags: ['--console', 'full'] });
@@ -40,7 +40,7 @@ test('deleted prefix is found and restored, except for keys written since', asyn
     assert.deepEqual(await a11yViolations(page), []);
     await page.locator('main ::-p-aria(Enable editing)').click();
     await waitForText(page, 'Disable editing');
-    await press(page, 'Undo 100 changes');
+    await pressUndo(page, 'Undo 100 changes');
     await cluster.put('shop/prices/2', 'written during the confirmation');
     await press(page, 'Undo');
     await waitForText(page, '99 changes were undone. Skipped because another client modified them: 1.', 'already undone');
@@ -71,7 +71,7 @@ test('comparison is undone, keeping the leases that still exist', async () => {
     await press(page, 'Compare');
     await waitForText(page, 'Undo 3 changes');
     assert.match(await textOf(page, '.differences'), /^changed\sapp\/changed\s+created\sapp\/created\s+deleted\sapp\/expired\s*$/);
-    await press(page, 'Undo 3 changes');
+    await pressUndo(page, 'Undo 3 changes');
     await waitForText(page, 'will be reverted, regardless of who made them. Later writes are kept.', 'Newly created keys to be deleted: 1', 'never expire: 1');
     await press(page, 'Undo');
     await waitForText(page, '3 changes were undone.', 'No keys differ');
@@ -93,7 +93,7 @@ test('lease-only change is undone, unless the old lease has expired', async () =
   await withPage(cluster, `#/history?prefix=moved/&from=${from}&unleased`, async (page) => {
     await waitForText(page, /kvorum undo moved\/ --since \d+ --until \d+ --include-expired/);
     await allowWriting(page);
-    await press(page, 'Undo 2 changes');
+    await pressUndo(page, 'Undo 2 changes');
     await press(page, 'Undo');
     await waitForText(page, '2 changes were undone.', 'No keys differ');
   }, { expectedErrors });
@@ -187,7 +187,7 @@ test('undo works after a revision bump, and respects a later put followed by a d
     await putAndDelete('admins/1');
     await press(page, 'Review and undo', 'link');
     await waitForText(page, `From revision ${to - 1} `, /admins\/1\s*skipped: modified since/);
-    await press(page, 'Undo 4 changes');
+    await pressUndo(page, 'Undo 4 changes');
     await putAndDelete('admins/2');
     // This write lands between the page's last check and its transaction.
     await page.exposeFunction('interfere', () => putAndDelete('admins/3'));
@@ -233,12 +233,12 @@ test('leased keys are skipped by default, and otherwise restored in order at sep
   await withPage(cluster, `#/history?prefix=job/&from=${from}&exact`, async (page) => {
     await allowWriting(page);
     await waitForText(page, ...[...contenders, 'job/held'].map((key) => new RegExp(`${key}\\s*skipped: has a lease and may be a lock`)));
-    await press(page, 'Undo 1 change');
+    await pressUndo(page, 'Undo 1 change');
     await press(page, 'Undo');
     await waitForText(page, '1 change was undone.');
     assert.deepEqual((await itemsOf('job/')).map(({ key }) => key), ['job/held', 'job/mode']);
     await go(page, `#/history?prefix=job/&from=${from}&leased`);
-    await press(page, 'Undo 3 changes');
+    await pressUndo(page, 'Undo 3 changes');
     await waitForText(page, 'can acquire or release a lock: 3');
     await press(page, 'Undo');
     await waitForText(page, '3 changes were undone.');
@@ -274,7 +274,7 @@ test('interrupted undo resumes after a compaction and a reload', async () => {
   await waitFor('the quota is enforced', async () => !(await cluster.requestOk('GET', '/v1/quotas')).data.quotas[0].next_key);
   await withPage(cluster, `#/history?prefix=half/&from=${from}&leased`, async (page) => {
     await allowWriting(page);
-    await press(page, 'Undo 51 changes');
+    await pressUndo(page, 'Undo 51 changes');
     await press(page, 'Undo');
     await waitForText(page, '50 changes were undone.', '1 change is not undone yet');
     kvorum('quota', 'set', 'half/', '1MiB');

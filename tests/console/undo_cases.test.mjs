@@ -1,10 +1,10 @@
-// Runs the cases of `tests/undo_cases.json` against the console's undo planner.
+// Runs the cases of `tests/undo_cases.json` in the console.
 
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import { after, test } from 'node:test';
 
-import { allowWriting, closeBrowser, press, textOf, waitForText, withPage } from './browser.mjs';
+import { allowWriting, closeBrowser, press, pressUndo, textOf, waitForText, withPage } from './browser.mjs';
 import { Cluster } from './cluster.mjs';
 
 const { cases } = JSON.parse(readFileSync(new URL('../undo_cases.json', import.meta.url), 'utf8'));
@@ -46,7 +46,7 @@ function undo(from, to, options, { prefix = 'k/', whileConfirming = () => {} }) 
     const [label] = /Undo \d+ changes?/.exec(await textOf(page)) ?? [];
     if (!label) return;
 
-    await press(page, label);
+    await pressUndo(page, label);
     await whileConfirming();
     await press(page, 'Undo');
     await waitForText(page, /\d+ changes? (was|were) undone/);
