@@ -21,6 +21,7 @@ mod routes;
 mod tokens;
 mod top;
 mod unauthenticated;
+mod undo_plan;
 mod watch;
 
 use std::collections::BTreeSet;

@@ -150,6 +150,8 @@ mod typos;
 #[cfg(test)]
 mod undo;
 #[cfg(test)]
+mod undo_plan;
+#[cfg(test)]
 mod update_address;
 #[cfg(test)]
 mod upgrade;
