@@ -22,7 +22,7 @@ const TOKEN_CHECK_TIMEOUT = 10_000;
 // How long a password renews outdated JWTs. Each step of a form that changes users or roles outdates the last one.
 const RENEWAL_PERIOD = 60_000;
 // Reads that a node can serve locally without a quorum.
-const LOCAL_READS = /^\/v1\/(kv|txn|history|changes|undo-plan|usage|leases|auth)\b/;
+const LOCAL_READS = /^\/v1\/(kv|txn|history|changes|undo-plan|usage|leases|lease-details|auth)\b/;
 // The cluster caches these errors under the idempotency key, so they also apply to a lost attempt.
 const CACHED_ERRORS = [
   'condition_failed',

@@ -214,6 +214,10 @@ export function table(label, columns, rows) {
   );
 }
 
+// Renders the line below a table that shows only `n` of `all` rows.
+export const moreRows = (n, all, onclick) =>
+  h('p', t('shown', { n: count(n), all: count(all) }), ' ', button(t('more'), { onclick }));
+
 // Copies text through a selection, because `navigator.clipboard` is unavailable without TLS.
 export function copy(text) {
   const focused = document.activeElement;

@@ -134,6 +134,7 @@ addTexts('', {
   loading: ['Loading…', '加载中…'],
   all: ['All keys', '所有键'],
   more: ['Show more', '显示更多'],
+  shown: ['Showing {n} of {all}.', '共 {all} 项，显示 {n} 项。'],
   key: ['Key', '键'],
   prefix: ['Key prefix', '键前缀'],
   nul: ['No command is available for a prefix that contains a NUL byte.', '前缀含 NUL 字节，无法给出命令。'],

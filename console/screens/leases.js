@@ -1,20 +1,19 @@
-// Leases screen: leases, and the locks and elections built on their keys. A lease is refetched after half of its
-// remaining TTL, because it may have been renewed.
+// Leases screen: leases, and the locks and elections built on their keys.
 
-import { displayKey, get, nameOf, poll, readableRanges, request, session } from '../api.js';
+import { displayKey, poll, request, session } from '../api.js';
 import {
-  TARGET, badge, button, code, confirmDialog, count, duration, empty, field, h, header, link, panel, table, toast,
-  update,
+  TARGET, actionButton, badge, button, code, confirmDialog, count, duration, empty, field, h, header, link, moreRows,
+  panel, table, toast, update,
 } from '../dom.js';
 import { addTexts, explain, t } from '../i18n.js';
-import { preview } from './live.js';
+import { LeaseList, hexOf, lockName } from '../lease_list.js';
 
 const POLL_INTERVAL = 5_000;
-// Leases loaded per page.
+// Rows of each table at first, and added by each "Show more".
 const PAGE_SIZE = 100;
-// Locks read per request.
-const BATCH_SIZE = 50;
-// Keys kept per lease.
+// Leases whose keys are read in each round, besides those on the screen.
+const READS_PER_ROUND = 200;
+// Keys shown before a revocation.
 const MAX_KEYS = 100;
 // Keys shown per row.
 const SHOWN_KEYS = 5;
@@ -34,7 +33,12 @@ addTexts('lease.', {
   done: ['Lease {id} revoked', '租约 {id} 已撤销'],
   none: ['No leases', '没有租约'],
   yours: ['No leases on keys that you can read', '您有权读取的键没有租约'],
-  own: ['Showing the leases of keys that you can read, among the first 1,000 keys of each range.', '仅显示您有权读取的键（每个范围的前 1,000 个）的租约。'],
+  own: ['Leases with keys that you cannot read are omitted. You can look one up by its ID.', '含有您无权读取的键的租约未列出，可按 ID 查找。'],
+  cut: ['There are more leases. Only these {n} are listed and searched.', '还有更多租约。仅列出并搜索这 {n} 个。'],
+  extend: ['Load more leases', '加载更多租约'],
+  unread: [' · The keys and locks of {n} are not shown or searched yet', ' · 其中 {n} 个的键和锁尚未显示或搜索'],
+  ended: ['Lease {id} has already ended', '租约 {id} 已结束'],
+  unmatched: ['No lease or lock matches this search', '没有匹配的租约或锁'],
   why: ['For example, a lock holds a lease while its command runs:', '持有锁的命令运行期间会有租约：'],
 });
 addTexts('lock.', {
@@ -44,16 +48,6 @@ addTexts('lock.', {
   lease: ['lease {id}', '租约 {id}'],
   stuck: ['This key has no lease, and blocks all waiters until it is deleted', '该键没有租约，删除前会一直阻塞其他等待者'],
 });
-
-const hexOf = (id) => BigInt(id).toString(16);
-
-// Returns a lock's key range as JSON, if `key` has the form of a lock key: `NAME/` and the lease ID in hex.
-function lockOf({ key, key_base64: base64 }, id) {
-  const text = key ?? atob(base64);
-  const end = hexOf(id);
-  const prefix = text.slice(0, -end.length);
-  return text.endsWith(`/${end}`) && JSON.stringify(base64 ? { prefix_base64: btoa(prefix) } : { prefix });
-}
 
 const keyLink = (name, label = displayKey(name)) => h('a', { href: link('keys', name) }, label);
 const more = (n) => n > 0 && h('small', t('lease.more', { n: count(n) }));
@@ -66,176 +60,119 @@ function contenderLink({ name, lease, label }) {
   return keyLink(name);
 }
 
-// Describes a lock, given its key range and the keys in it, in order of creation.
-function describeLock({ prefix: key, prefix_base64: base64 }, { items, count: n }) {
-  const name = displayKey(nameOf({ key, key_base64: base64 })).slice(0, -1);
-  const contenders = items.map((item) => ({
-    name: nameOf(item),
-    lease: item.lease,
-    revision: item.create_revision,
-    label: preview(item)[0],
-  }));
-  return { n, name, contenders, searchText: [name, ...contenders.map(({ lease }) => lease)].join('\n') };
-}
-
 // Explains what revoking a lease does: it deletes the lease's keys, and releases the locks `held`.
-function revocationWarning({ n, names }, held) {
-  if (n === 0) return t('lease.bare');
-  const keys = n === null ? [' ', t('lease.hidden')] : names.map((name) => [h('br'), h('code', displayKey(name))]);
+function revocationWarning({ names }, held) {
+  if (names?.length === 0) return t('lease.bare');
+  const keyLines = names?.slice(0, MAX_KEYS).map((name) => [h('br'), h('code', displayKey(name))]);
   return [
     t('lease.takes'),
-    keys,
-    ' ',
-    more(n - names.length),
-    held.length > 0 && [h('br'), t('lease.frees', { names: held.join(', ') })],
+    names ? [keyLines, ' ', more(names.length - MAX_KEYS)] : [' ', t('lease.hidden')],
+    held.length > 0 && [h('br'), t('lease.frees', { names: held.map(lockName).join(', ') })],
+  ];
+}
+
+const idCell = (id) => [h('strong', id), h('small', h('code', `0x${hexOf(id)}`))];
+
+function ttlMeter({ expiresAt, grantedTtl } = {}) {
+  if (!expiresAt) return '–';
+  const left = Math.max(0, (expiresAt - Date.now()) / 1e3);
+  return [
+    h('span.meter', { style: { '--part': `${(100 * left) / grantedTtl}%` } }),
+    h('small', t('lease.of', { left: duration(left), ttl: duration(grantedTtl) })),
   ];
 }
 
 export function show(route, { root, signal, title }) {
   title(t('lease.title'));
 
-  // Leases by ID, in order of discovery, so that rows do not move while the user reads them.
-  const leases = new Map();
-  let locks = [];
-  let all = null;
+  const source = new LeaseList(signal);
   let limit = PAGE_SIZE;
   // The time at which the leases are listed again.
   let next = 0;
   let lastError = null;
-  let text = displayKey(route.rest);
 
-  async function fetchLease(id) {
-    // A user who may not read the lease's keys may still see its TTL.
-    const path = `/v1/leases/${id}`;
-    let { data, error } = await get(`${path}?keys=true`, { signal });
-    if (error?.code === 'permission_denied') ({ data, error } = await get(path, { signal }));
-    if (error?.code === 'lease_not_found') leases.delete(id);
-    if (!data) return;
+  // The search text, and the revision from which on a lease's keys are recent enough for that search.
+  let text = displayKey(route.rest).toLowerCase();
+  let searchedAt = 1;
 
-    const { ttl, granted_ttl: grantedTtl, keys = [] } = data;
-    const now = Date.now();
-    const names = keys.slice(0, MAX_KEYS).map(nameOf);
-    leases.set(id, {
-      id,
-      names,
-      grantedTtl,
-      expiresAt: now + 1e3 * ttl,
-      refreshAt: now + Math.max(POLL_INTERVAL, 500 * ttl),
-      n: data.keys ? keys.length : null,
-      locks: keys.map((key) => lockOf(key, id)).filter(Boolean),
-      searchText: [id, hexOf(id), ...names.map(displayKey)].join('\n'),
-    });
+  const matchingLeases = () => [...source.leases.values()].filter(({ searchText }) => searchText.includes(text));
+
+  // Returns the prefixes of the locks that match by their name, or by the lease of their holder or of a waiter.
+  function matchingLocks() {
+    const locksOf = ({ id, locks }) =>
+      locks.filter((prefix) => `${id}\n0x${hexOf(id)}\n${displayKey(prefix)}`.toLowerCase().includes(text));
+    return [...new Set(matchingLeases().flatMap(locksOf))];
   }
 
-  // Loads each lock's holder (the key created first) and waiters.
-  async function fetchLocks() {
-    const found = [...new Set([...leases.values()].flatMap((lease) => lease.locks))].map((range) => JSON.parse(range));
-
-    const read = [];
-    for (let from = 0; from < found.length; from += BATCH_SIZE) {
-      const batch = found.slice(from, from + BATCH_SIZE);
-      const then = batch.map((range) => ({ get: { ...range, sort_by: 'create_revision', limit: SHOWN_KEYS + 1 } }));
-      const { data, error } = await request('POST', '/v1/txn', { signal, reads: true, body: { then } });
-      lastError ??= error;
-      for (const [at, result] of (data?.results ?? []).entries()) {
-        if (result.get.count) read.push(describeLock(batch[at], result.get));
-      }
-    }
-    locks = read;
-  }
-
-  function readRange({ kind, start, end }) {
-    const range =
-      kind === 'key'
-        ? { key_base64: btoa(start) }
-        : { start_base64: btoa(start), end_base64: end ? btoa(end) : undefined };
-    const then = [{ get: { ...range, keys_only: true, limit: 1_000 } }];
-    return request('POST', '/v1/txn', { signal, reads: true, body: { then } });
-  }
-
-  let isRestricted = false;
-
-  // Finds leases through the readable keys, for a user who may not list leases.
-  async function readableLeases() {
-    const ranges = (await readableRanges(signal)) ?? [];
-    const pages = await Promise.all(ranges.slice(0, BATCH_SIZE).map(readRange));
-
-    const found = pages.flatMap(({ data }) => data?.results[0].get.items ?? []).map(({ lease }) => lease);
-    const inUrl = route.rest.match(/^-?\d+$/) ?? [];
-    return { data: { leases: [...found.filter(Boolean), ...inUrl] }, error: pages.find(({ error }) => error)?.error };
-  }
-
+  // Returns the first error.
   async function refresh() {
     const isDue = Date.now() >= next;
     if (isDue) {
       next = Date.now() + POLL_INTERVAL;
-      const listed = await get('/v1/leases', { signal });
-      isRestricted = listed.error?.code === 'permission_denied';
-      const { data, error } = isRestricted ? await readableLeases() : listed;
-      lastError = error;
-      if (error) return;
-
-      // Forget the leases that have ended, and load new ones up to the limit.
-      const ids = new Set(data.leases.map(String));
-      all = ids.size;
-      for (const id of leases.keys()) if (!ids.has(id)) leases.delete(id);
-      // The lease in the URL comes first.
-      const fresh = [...ids]
-        .filter((id) => !leases.has(id))
-        .sort((id, other) => (other === route.rest) - (id === route.rest));
-      await Promise.all(fresh.slice(0, Math.max(0, limit - leases.size)).map(fetchLease));
+      const error = await source.list(text);
+      if (error) return error;
+    } else if (lastError) {
+      return lastError;
     }
 
-    const stale = [...leases.values()].filter(({ refreshAt }) => Date.now() >= refreshAt);
-    await Promise.all(stale.map(({ id }) => fetchLease(id)));
-    if (isDue) await fetchLocks();
+    // Each round reads the leases on the screen, and a share of the others. A search does not wait for the next round.
+    const others = source.unread(isDue ? source.revision : searchedAt).slice(0, READS_PER_ROUND);
+    const shown = matchingLeases().slice(0, limit).filter(({ readAt }) => isDue || readAt === 0);
+    const error = await source.readOutdated(isDue || text ? [...shown, ...others] : shown);
+
+    const prefixes = matchingLocks().slice(0, limit);
+    if (error || (!isDue && prefixes.every((prefix) => source.locks.has(prefix)))) return error;
+    return source.readLocks(prefixes);
   }
 
   async function revoke(id) {
-    // Refetch the lease, so that the user confirms with its current keys in view.
-    await fetchLease(id);
-    const lease = leases.get(id);
-    if (!lease) return;
-    const held = locks.filter(({ contenders }) => String(contenders[0].lease) === id).map(({ name }) => name);
-    const detail = revocationWarning(lease, held);
-    if (!(await confirmDialog(t('lease.ask', { id }), detail, t('lease.revoke'), 'bad'))) return;
+    // Read the lease and its locks again, so that the user confirms with their current state in view.
+    const error = await source.read(id);
+    if (error) return explain(error);
+    const lease = source.leases.get(id);
+    if (!lease) return t('lease.ended', { id });
+    const held = await source.heldLocks(lease);
+    if (signal.aborted) return;
 
-    const { ok, error } = await request('DELETE', `/v1/leases/${id}`);
-    toast(ok ? t('lease.done', { id }) : explain(error), ok ? 'ok' : 'bad');
-    next = 0;
-  }
-
-  function ttlMeter(id) {
-    const { expiresAt, grantedTtl } = leases.get(String(id)) ?? {};
-    if (!expiresAt) return '–';
-    const left = Math.max(0, (expiresAt - Date.now()) / 1e3);
-    return [
-      h('span.meter', { style: { '--part': `${(100 * left) / grantedTtl}%` } }),
-      h('small', t('lease.of', { left: duration(left), ttl: duration(grantedTtl) })),
-    ];
-  }
-
-  const lockRow = ({ name, n, contenders: [first, ...others] }) => ({
-    key: name,
-    cells: [
-      h('strong', name),
-      [contenderLink(first), h('small', t('revision', first)), !first.lease && badge('warn', t('lock.stuck'))],
-      ttlMeter(first.lease),
-      n > 1 ? list(others.map(contenderLink), n - 1) : '–',
-    ],
-  });
-
-  function leaseRow({ id, names, n }) {
-    const links = names.slice(0, SHOWN_KEYS).map((name) => keyLink(name));
-    const cells = [
-      [h('strong', id), h('small', h('code', `0x${hexOf(id)}`))],
-      ttlMeter(id),
-      n === null ? t('lease.hidden') : list(links, n),
-    ];
-    if (session.writing) {
-      cells.push(button(t('lease.revoke'), { 'aria-label': t('lease.ask', { id }), onclick: () => revoke(id) }));
+    async function send() {
+      const { error } = await request('DELETE', `/v1/leases/${id}`);
+      next = 0;
+      if (error && error.code !== 'lease_not_found') return explain(error);
+      toast(t(error ? 'lease.ended' : 'lease.done', { id }), error ? 'quiet' : 'ok');
     }
-    return { key: id, cells };
+    await confirmDialog(t('lease.ask', { id }), revocationWarning(lease, held), t('lease.revoke'), 'bad', send);
+  }
+
+  // The key replaces the button when a lock gets another holder, so that it does not keep the focus.
+  const revokeButton = (id) =>
+    actionButton(t('lease.revoke'), () => revoke(id), { key: id, 'aria-label': t('lease.ask', { id }) });
+
+  function lockRow(prefix) {
+    const { n, contenders: [first, ...others] } = source.locks.get(prefix);
+    const id = first.lease && String(first.lease);
+    const cells = [
+      h('strong', lockName(prefix)),
+      [contenderLink(first), h('small', t('revision', first)), !id && badge('warn', t('lock.stuck'))],
+      id ? idCell(id) : '–',
+      ttlMeter(source.leases.get(id)),
+      n > 1 ? list(others.map(contenderLink), n - 1) : '–',
+    ];
+    if (session.writing) cells.push(id ? revokeButton(id) : '–');
+    return { key: prefix, cells };
+  }
+
+  function keysCell(names) {
+    if (!names) return t('lease.hidden');
+    // The keys that match the search come first.
+    const found = names.values().filter((name) => displayKey(name).toLowerCase().includes(text)).take(SHOWN_KEYS);
+    const shown = [...new Set([...found, ...names.slice(0, SHOWN_KEYS)])].slice(0, SHOWN_KEYS);
+    return list(shown.map((name) => keyLink(name)), names.length);
+  }
+
+  function leaseRow(lease) {
+    const cells = [idCell(lease.id), ttlMeter(lease), keysCell(lease.names)];
+    if (session.writing) cells.push(revokeButton(lease.id));
+    return { key: lease.id, cells };
   }
 
   const top = h('div');
@@ -243,11 +180,41 @@ export function show(route, { root, signal, title }) {
 
   function showMore() {
     limit += PAGE_SIZE;
+    draw();
+  }
+
+  function loadMore() {
+    source.extend();
     next = 0;
   }
 
+  // Renders a table with the first `rows` of `all`.
+  function section(label, columns, rows, all) {
+    if (!rows.length) return null;
+    const actions = session.writing ? [[t('lease.revoke')]] : [];
+    const rest = all > limit && moreRows(rows.length, all, showMore);
+    return panel(label, table(label, [...columns, ...actions], rows), rest);
+  }
+
+  // Says which leases the listing leaves out.
+  function omissions() {
+    const cut = t('lease.cut', { n: count(source.leases.size) });
+    return [
+      source.isRestricted && h('p', t('lease.own')),
+      source.isCut && h('p', cut, ' ', button(t('lease.extend'), { onclick: loadMore })),
+    ];
+  }
+
+  function emptyView() {
+    if (text) return empty(t('lease.unmatched'));
+    const example = code(`kvorum lock NAME ${TARGET} -- COMMAND`);
+    return empty(t(source.isRestricted ? 'lease.yours' : 'lease.none'), t('lease.why'), example);
+  }
+
   function draw() {
-    const lead = isRestricted ? t('lease.own') : all > 0 && t('lease.all', { n: all });
+    const { size } = source.leases;
+    const unread = source.unread(searchedAt).length;
+    const lead = size > 0 && [t('lease.all', { n: size }), unread > 0 && t('lease.unread', { n: count(unread) })];
     update(
       top,
       header(t('lease.title'), lead),
@@ -257,40 +224,38 @@ export function show(route, { root, signal, title }) {
     const lockColumns = [
       [t('name'), 'name'],
       [t('lock.holder'), 'name'],
+      [t('lease')],
       [t('lease.left')],
       [t('lock.waiting'), 'name'],
     ];
     const leaseColumns = [[t('lease')], [t('lease.left')], [t('screen.keys'), 'name']];
-    if (session.writing) leaseColumns.push([t('lease.revoke')]);
 
-    const section = (label, columns, rows) => rows.length > 0 && panel(label, table(label, columns, rows));
-    const matches = ({ searchText }) => searchText.toLowerCase().includes(text.toLowerCase());
-    const left = all - leases.size;
+    const leases = matchingLeases();
+    const prefixes = matchingLocks();
+    const locks = prefixes.slice(0, limit).filter((prefix) => source.locks.get(prefix)?.n);
     update(
       content,
-      all === 0
-        && empty(
-          t(isRestricted ? 'lease.yours' : 'lease.none'),
-          t('lease.why'),
-          code(`kvorum lock NAME ${TARGET} -- COMMAND`),
-        ),
-      section(t('lock.title'), lockColumns, locks.filter(matches).map(lockRow)),
-      section(t('screen.leases'), leaseColumns, [...leases.values()].filter(matches).map(leaseRow)),
-      left > 0 && button(t('more'), { onclick: showMore }),
+      h('div', omissions()),
+      source.revision > 0 && !leases.length && !unread && emptyView(),
+      section(t('lock.title'), lockColumns, locks.map(lockRow), prefixes.length),
+      section(t('screen.leases'), leaseColumns, leases.slice(0, limit).map(leaseRow), leases.length),
     );
   }
 
   function changeSearch({ target }) {
-    text = target.value;
+    // Further typing narrows the same search, so the keys that it has read still count.
+    if (!text) searchedAt = source.revision || 1;
+    text = target.value.toLowerCase();
     draw();
   }
 
-  root.append(top, field(t('search'), { type: 'search', value: text, oninput: changeSearch }), content);
+  const search = { type: 'search', value: displayKey(route.rest), oninput: changeSearch };
+  root.append(top, field(t('search'), search), content);
 
   // Drawing has its own timer, so that the remaining times count down even while a refresh waits.
   poll(1_000, signal, draw);
   poll(1_000, signal, async () => {
-    await refresh();
+    lastError = await refresh();
     if (!signal.aborted) draw();
   });
 }

@@ -1,16 +1,15 @@
 // Live screen: a watch on a prefix. The list freezes while the user reads it, and new changes are buffered. When the
 // buffer is full, the watch stops, and later resumes from the last revision.
 
-import { displayKey, get, nameOf, poll, readableRanges, session, sessionEvents, sleep, watch } from '../api.js';
+import { displayKey, get, parseName, poll, readableRanges, session, sessionEvents, sleep, watch } from '../api.js';
+import { ChangeList } from '../change_list.js';
 import {
   badge, button, count, empty, field, h, header, input, link, rangeLinks, size, table, time, update,
 } from '../dom.js';
 import { addTexts, explain, t } from '../i18n.js';
 
-// The capacity of the buffer, and of the list.
-const MAX_CHANGES = 2_000;
-// In characters. A multiple of four, so that base64 is cut at a byte boundary.
-const PREVIEW_LENGTH = 160;
+// The number of lists that are kept for the browser's Back and Forward.
+const MAX_VISITS = 3;
 // How long the list stays frozen after pointer movement.
 const HOVER_FREEZE = 5_000;
 // The delay before a retry.
@@ -35,46 +34,28 @@ addTexts('live.', {
   lost: ['Connection lost; will resume without a gap', '连接中断，将从原处继续'],
   compacted: ['Revisions {from} to {to} have been compacted and cannot be shown.', '修订号 {from} 至 {to} 已压缩，无法显示其变更。'],
   future_revision: ['The data was restored to revision {to}. Reload any keys that you have open.', '数据已恢复至修订号 {to}，请重新查看各键。'],
+  evicted: ['{n} older changes in revisions {from} to {to} no longer fit in the list, and are not searched.', '修订号 {from} 至 {to} 中有 {n} 条较早的变更超出列表容量，不再显示，也不在筛选范围内。'],
+  compare: ['See them in History', '在历史中查看'],
   stale: ['No changes can be committed without a quorum', '未达到法定人数时无法提交变更'],
   last: ['See what changed in the last hour', '查看过去一小时的变更'],
   none: ['No changes to show', '暂无变更'],
   all: ['{n} of {all} changes since {time}', '自 {time} 起共 {all} 条变更，显示 {n} 条'],
 });
 
-// Returns the start of an item's value, and its size in bytes. Non-text bytes become dots.
-export function preview({ value, value_base64: base64 }) {
-  if (base64) {
-    const text = atob(base64.slice(0, PREVIEW_LENGTH)).replace(/[^ -~]+/g, '·');
-    const bytes = Math.floor(base64.replace(/=+$/, '').length * 0.75);
-    return [text + (base64.length > PREVIEW_LENGTH ? '…' : ''), bytes];
-  }
-  if (value === undefined) return ['', null];
+// The latest visits by ID, oldest first. Each has a prefix, its changes, and the state of the controls.
+const visits = new Map();
+sessionEvents.addEventListener('user', () => visits.clear());
 
-  // Force a copy, because a string slice keeps the whole value in memory.
-  const text = Array.from(value.slice(0, 2 * PREVIEW_LENGTH))
-    .slice(0, PREVIEW_LENGTH)
-    .join('');
-  return [text + (value.length > text.length ? '…' : ''), new TextEncoder().encode(value).length];
-}
+// Returns the visit that belongs to the current entry of the browser's history, or else starts one.
+function visitOf(prefix) {
+  const known = visits.get(history.state?.live);
+  if (known?.prefix === prefix) return known;
 
-function kindOf({ type, version }) {
-  if (type === 'delete') return 'deleted';
-  return version === 1 ? 'created' : 'changed';
-}
-
-// Reduces an event to what the list shows.
-function changeOf(event, at) {
-  const [text, bytes] = preview(event);
-  const name = nameOf(event);
-  return {
-    kind: kindOf(event),
-    revision: event.mod_revision,
-    at,
-    name,
-    text,
-    bytes,
-    searchText: `${displayKey(name)}\n${text}`.toLowerCase(),
-  };
+  const id = Math.random();
+  history.replaceState({ live: id }, '');
+  visits.set(id, { prefix, changes: new ChangeList(), isPaused: false });
+  if (visits.size > MAX_VISITS) visits.delete(visits.keys().next().value);
+  return visits.get(id);
 }
 
 const cellsOf = ({ kind, revision, at, name, text, bytes }) => [
@@ -83,6 +64,13 @@ const cellsOf = ({ kind, revision, at, name, text, bytes }) => [
   name && h('a', { href: link(kind === 'deleted' ? 'history' : 'keys', name) }, displayKey(name)),
   [name && text ? h('code', text) : text, bytes != null && h('small', size(bytes))],
 ];
+
+// Describes the changes under `prefix` that have been evicted from the list.
+function evictedCells({ n, from, to }, prefix) {
+  const href = link('history', '', `prefix=${prefix}&from=${from - 1}&to=${to}`);
+  const text = [t('live.evicted', { n: count(n), from, to }), ' ', h('a', { href }, t('live.compare'))];
+  return cellsOf({ kind: 'live.gap', revision: to, text });
+}
 
 // Fails over if the current node is partitioned, since it would still accept a watch.
 const failOver = (signal) => get('/ready', { signal });
@@ -96,16 +84,13 @@ export function show(route, { root, title, signal, keys }) {
   const foot = h('p');
 
   let controller = new AbortController();
-  // The list is newest first, the buffer newest last.
-  let list = [];
-  let buffered = [];
-  let total = 0;
-  let since = 0;
+  let visit = null;
+  // The row of a change is rendered once and then reused.
+  const rendered = new WeakMap();
 
   // The filters, and the state of the watch and the list.
   let text = '';
   let kindFilter = '';
-  let isPaused = false;
   let frozenUntil = 0;
   let state = null;
   // The readable ranges, if the user may not watch this prefix.
@@ -115,7 +100,7 @@ export function show(route, { root, title, signal, keys }) {
   const matches = ({ kind, name, searchText }) =>
     !name || ((!kindFilter || kind === kindFilter) && searchText.includes(text));
   const isFrozen = () =>
-    isPaused
+    visit.isPaused
     || Date.now() < frozenUntil
     || body.contains(document.activeElement)
     || bar.getBoundingClientRect().top < 1;
@@ -124,36 +109,31 @@ export function show(route, { root, title, signal, keys }) {
     if (allowedRanges) return rangeLinks(allowedRanges, (name) => link('live', name));
     if (hasRows) return view;
     if (!session.isStale) return empty(t('live.none'));
-    const href = link('history', '', `prefix=${nameOf(search.value)}&from=1h`);
+    const href = link('history', '', `prefix=${parseName(search.value)}&from=1h`);
     return empty(t('live.stale'), h('a', { href }, t('live.last')));
   }
 
-  function draw() {
-    // The row of a change is rendered once and then reused.
-    const matching = list.filter(matches);
-    const unrendered = matching.filter(({ row }) => !row);
-    const newRows = unrendered.map((one) => ({ key: one.key, cells: cellsOf(one) }));
-    const { rows } = table('', columns, newRows).tBodies[0];
-    for (const [at, one] of unrendered.entries()) one.row = rows[at];
+  const renderRows = (rows) => [...table('', columns, rows).tBodies[0].rows];
 
-    update(body, matching.map(({ row }) => row));
-    update(content, contentView(matching.length > 0));
-    const summary = total > 0 && t('live.all', { n: count(matching.length), all: count(total), time: time(since) });
-    update(foot, summary && h('small', summary));
+  function draw() {
+    const { listed, evicted, total, since } = visit.changes;
+    const matching = listed.filter(matches);
+    const unrendered = matching.filter((one) => !rendered.has(one));
+    const newRows = renderRows(unrendered.map((one) => ({ key: one.key, cells: cellsOf(one) })));
+    for (const [at, one] of unrendered.entries()) rendered.set(one, newRows[at]);
+
+    const rows = matching.map((one) => rendered.get(one));
+    if (evicted.n > 0) rows.push(...renderRows([{ key: 'evicted', cells: evictedCells(evicted, visit.prefix) }]));
+    update(body, rows);
+    update(content, contentView(rows.length > 0));
+
+    const n = count(matching.filter(({ name }) => name).length);
+    update(foot, total > 0 && h('small', t('live.all', { n, all: count(total), time: time(since) })));
   }
 
-  // Moves buffered changes into the list, and evicts the oldest. Changes that match the filter are evicted last.
   function flush() {
-    let matched = 0;
-    total += buffered.length;
-    list = [...buffered.reverse(), ...list].filter((one, at) => {
-      const isMatch = matches(one);
-      if (isMatch) matched += 1;
-      return at < MAX_CHANGES || (isMatch && matched <= MAX_CHANGES);
-    });
-
+    visit.changes.flush(matches);
     // The watch may be waiting for room in the buffer.
-    buffered = [];
     wake();
     draw();
   }
@@ -166,10 +146,11 @@ export function show(route, { root, title, signal, keys }) {
   }
 
   function renderStatus() {
-    const n = buffered.filter(matches).length;
+    const { changes, isPaused } = visit;
+    const n = changes.buffered.filter(matches).length;
     const status = isPaused && state[0] === 'ok' ? badge('pause', t('live.paused')) : badge(...state);
     // The button is hidden, not removed, to avoid a layout shift.
-    const visibility = n || buffered.length >= MAX_CHANGES ? '' : 'hidden';
+    const visibility = n || changes.isBufferFull ? '' : 'hidden';
     update(
       bar,
       button(t(isPaused ? 'live.go' : 'live.pause'), { key: 'pause', onclick: pause }),
@@ -179,22 +160,22 @@ export function show(route, { root, title, signal, keys }) {
   }
 
   function pause() {
-    isPaused = !isPaused;
+    visit.isPaused = !visit.isPaused;
     frozenUntil = 0;
     if (!isFrozen()) flush();
     renderStatus();
   }
 
-  // Handles a watch error, and returns the revision to resume after.
-  async function recover({ error }, last, stopped) {
+  // Handles a watch error, so that the watch can resume.
+  async function recover({ error }, changes, stopped) {
     const { code, details } = error;
 
     // If the wanted revisions do not exist, mark the gap in the list and continue where the history does.
     const next = { compacted: details.oldest, future_revision: details.current + 1 }[code];
     if (next) {
-      const label = t(`live.${code}`, { from: last + 1, to: next - 1 });
-      buffered.push({ key: `gap ${Date.now()}`, kind: 'live.gap', revision: next - 1, text: label });
-      return next - 1;
+      changes.addGap(next - 1, t(`live.${code}`, { from: changes.last + 1, to: next - 1 }));
+      changes.last = next - 1;
+      return;
     }
 
     // Otherwise, show the error and retry from the same revision.
@@ -204,15 +185,20 @@ export function show(route, { root, title, signal, keys }) {
     draw();
     await failOver(stopped);
     await sleep(RETRY_BACKOFF);
-    return last;
   }
 
-  async function read(prefix, stopped) {
-    let last = null;
-    let serial = 0;
+  async function read({ prefix, changes }, stopped) {
     let catchUpEnd = 0;
     while (!stopped.aborted) {
-      const from = last === null ? '' : `&from_revision=${last + 1}`;
+      if (changes.isBufferFull) {
+        state = ['quiet', t('live.waits', { revision: changes.last })];
+        await new Promise((resolve) => {
+          wake = resolve;
+        });
+        continue;
+      }
+
+      const from = changes.last === null ? '' : `&from_revision=${changes.last + 1}`;
       const messages = watch(`/v1/watch?prefix=${prefix}${from}`, { signal: stopped });
       for await (const { event, data } of messages) {
         if (stopped.aborted) return;
@@ -222,9 +208,13 @@ export function show(route, { root, title, signal, keys }) {
           continue;
         }
         if (event === 'error') {
-          last = await recover(data, last, stopped);
+          await recover(data, changes, stopped);
           continue;
         }
+
+        const isFirst = changes.last === null;
+        if (isFirst) changes.since = Date.now();
+        changes.last = data.revision;
 
         if (event === 'created') {
           const { data: status } = await get('/v1/status', { signal: stopped });
@@ -233,59 +223,51 @@ export function show(route, { root, title, signal, keys }) {
           allowedRanges = null;
           draw();
           // Changes received while catching up have no known time.
-          catchUpEnd = last === null ? 0 : (status?.revision ?? Infinity);
+          catchUpEnd = isFirst ? 0 : (status?.revision ?? Infinity);
         }
 
-        last = data.revision;
-        const at = last > catchUpEnd ? Date.now() : null;
-        for (const one of data.events ?? []) buffered.push({ key: serial++, ...changeOf(one, at) });
+        const at = data.revision > catchUpEnd ? Date.now() : null;
+        for (const one of data.events ?? []) changes.addEvent(one, at);
 
-        // A full buffer is flushed, unless the user is reading the list. Then the watch is closed.
-        if (buffered.length < MAX_CHANGES) continue;
+        // A full buffer is flushed, unless the user is reading the list. Then the watch is closed until the next flush.
+        if (!changes.isBufferFull) continue;
         if (isFrozen()) break;
         flush();
         // Yield to keep the page responsive.
         await sleep(0);
       }
-
-      // Wait for a flush before watching again.
-      if (buffered.length < MAX_CHANGES || stopped.aborted) continue;
-      state = ['quiet', t('live.waits', { revision: last })];
-      await new Promise((resolve) => {
-        wake = resolve;
-      });
     }
   }
 
-  const search = input({ type: 'search', onchange: () => location.assign(link('live', nameOf(search.value))) });
+  const search = input({ type: 'search', onchange: () => location.assign(link('live', parseName(search.value))) });
+
+  const textBox = input({ oninput: changeFilters });
+  const kinds = Object.keys(ICONS).map((kind) => h('option', { value: kind }, t(kind)));
+  const kindBox = h('select', { onchange: changeFilters }, h('option', { value: '' }, t('live.any')), kinds);
+
+  function changeFilters() {
+    visit.filters = [textBox.value, kindBox.value];
+    text = textBox.value.toLowerCase();
+    kindFilter = kindBox.value;
+    draw();
+  }
 
   function navigate({ rest }) {
     controller.abort();
     wake();
     controller = new AbortController();
-    list = [];
-    buffered = [];
-    total = 0;
-    since = Date.now();
-    isPaused = false;
+    visit = visitOf(rest);
+    // Rows of different visits have the same keys, and must not be patched into each other.
+    body.replaceChildren();
     state = ['quiet', t('live.begins')];
     allowedRanges = null;
 
     search.value = displayKey(rest);
     title(`${t('screen.live')} ${displayKey(rest)}`);
-    read(rest, AbortSignal.any([signal, controller.signal]));
-    draw();
+    if (visit.filters) [textBox.value, kindBox.value] = visit.filters;
+    read(visit, AbortSignal.any([signal, controller.signal]));
+    changeFilters();
     renderStatus();
-  }
-
-  function changeText({ target }) {
-    text = target.value.toLowerCase();
-    draw();
-  }
-
-  function changeKind({ target }) {
-    kindFilter = target.value;
-    draw();
   }
 
   body.onpointermove = () => {
@@ -293,19 +275,18 @@ export function show(route, { root, title, signal, keys }) {
   };
   keys.p = [`${t('live.pause')} / ${t('live.go')}`, pause];
 
-  const kinds = Object.keys(ICONS).map((kind) => h('option', { value: kind }, t(kind)));
   const filters = h(
     'div.bar',
     field(t('prefix'), search),
-    field(t('live.text'), { oninput: changeText }),
-    field(t('live.kind'), h('select', { onchange: changeKind }, h('option', { value: '' }, t('live.any')), kinds)),
+    field(t('live.text'), textBox),
+    field(t('live.kind'), kindBox),
   );
   root.append(header(t('screen.live'), t('live.lead')), filters, bar, content, foot);
 
   sessionEvents.addEventListener('node', draw, { signal });
   navigate(route);
   poll(500, signal, () => {
-    if (buffered.length && !isFrozen()) flush();
+    if (visit.changes.buffered.length && !isFrozen()) flush();
     renderStatus();
   });
   return { navigate };

@@ -14,8 +14,8 @@ const cluster = { origin: () => `http://${UPGRADE_ENDPOINT}` };
 
 after(closeBrowser);
 
-// The browser logs the requests that are rejected before the login.
-const expectedErrors = /status of 401/;
+// The browser logs the requests that are rejected before the login, and those for a listing that 0.1.0 lacks.
+const expectedErrors = /status of 401|status of 404.*lease-details/;
 
 // A node of 0.1.0 gives no verdict, which only a later console expects.
 const lacksVerdict = async () => (await (await fetch(`${cluster.origin()}/version`)).json()).version === '0.1.0';
