@@ -1,16 +1,16 @@
 // Users screen: users, roles and permissions. Changes go through etcd's JSON API, which takes keys in base64.
 
 import {
-  decodeKey, displayKey, encodeKey, get, nameOf, poll, prefixEnd, rangeOf, request, session, sessionEvents,
+  decodeKey, displayKey, encodeKey, get, parseName, poll, prefixEnd, rangeOf, request, session, sessionEvents,
 } from '../api.js';
 import {
-  TARGET, badge, button, code, dialog, field, form, h, header, iconButton, panel, table, update,
+  TARGET, badge, button, code, dialog, empty, field, form, h, header, iconButton, moreRows, panel, table, update,
 } from '../dom.js';
 import { addTexts, explain, t } from '../i18n.js';
 
 const POLL_INTERVAL = 5_000;
-// The maximum number of users, and of roles, shown.
-const MAX_ROWS = 250;
+// Rows of each table at first, and added by each "Show more".
+const PAGE_SIZE = 100;
 // Roles that exist even if the policy does not list them.
 const BUILT_IN = ['root', 'kvorum:monitoring'];
 
@@ -31,6 +31,11 @@ addTexts('users.', {
   stays: ['Leave this empty to keep the password.', '留空则保留原密码。'],
   bare: ['Without a password, the user can authenticate only with a client certificate.', '留空则只能使用客户端证书认证。'],
   fixed: ['root and built-in roles cannot be changed', 'root 及内置角色不可更改'],
+  keeps: ['The user root must keep the role root while authentication is enabled. Nothing was changed.', '启用身份认证期间，root 必须保留 root 角色。未做任何更改。'],
+  never: ['The user {name} was created without a password, and cannot get one. Delete the user and create it again. Nothing was changed.', '{name} 创建时未设密码，无法再设置。请删除该用户后重新创建。未做任何更改。'],
+  partly: ['Only part of the change was saved. {reason}', '仅保存了部分更改。{reason}'],
+  adds: ['The role keeps the permissions that it has. To reduce one, revoke it first.', '该角色保留已有权限。如需缩小权限，请先撤销。'],
+  unmatched: ['No user or role matches this search', '没有匹配的用户或角色'],
   ask: ['Check a permission', '权限检查'],
   answer: ['Check', '查询'],
   yes: ['Yes, {user} may {may}, through the {n|role|roles} {roles}.', '是，{user} 可以{may}，依据角色 {roles}。'],
@@ -60,7 +65,7 @@ const MIN_KEY = '\0';
 
 // Builds a permission from form values.
 function permissionOf({ permType, extent, start = '' }) {
-  const key = decodeKey(nameOf(start));
+  const key = decodeKey(parseName(start));
   if (extent === 'key') return { permType, key: btoa(key) };
   return { permType, key: btoa(key || MIN_KEY), range_end: btoa(prefixEnd(key) || MIN_KEY) };
 }
@@ -76,6 +81,14 @@ const toEtcdPermission = ({ permission, key_base64: key, start_base64: start, en
 function permissionsOf(role, listed) {
   const permissions = role === 'root' ? [{ permission: 'read_write', start_base64: '' }] : listed;
   return permissions.map(toEtcdPermission);
+}
+
+// Returns the permission to grant, so that a role gains `perm` and keeps those `held`. A grant replaces the permission
+// on the same keys.
+function combined(perm, held) {
+  const rangeId = ({ key, range_end: end }) => `${key || btoa(MIN_KEY)} ${end ?? ''}`;
+  const hasOther = held.some((one) => rangeId(one) === rangeId(perm) && one.permType !== perm.permType);
+  return hasOther ? { ...perm, permType: 'READWRITE' } : perm;
 }
 
 // Returns the kind of a permission's range.
@@ -95,6 +108,28 @@ function describe(perm, wrap = (may) => may) {
 
 // Returns the request body that identifies a user or role.
 const named = (kind, name) => (kind === 'user' ? { name } : { role: name });
+
+// Returns the lowercase text by which a user or role is found: its name, and its roles or the keys of its permissions.
+function searchTextOf([name, { roles = [], perm = [] }]) {
+  return [name, ...roles, ...perm.map(({ key }) => displayKey(encodeKey(atob(key))))].join('\n').toLowerCase();
+}
+
+// Returns the response to a request that a form depends on, or throws its error for the form to show.
+async function read(path) {
+  const { data, error } = await get(path);
+  if (error) throw error;
+  return data;
+}
+
+// Throws if a change to an existing user is bound to fail. It takes several requests, which cannot be rolled back.
+async function checkUserChange(name, { hasPassword, losesRoot }) {
+  if (name === 'root' && losesRoot && (await read('/v1/auth/policy')).enabled) throw { message: t('users.keeps') };
+  if (!hasPassword) return;
+
+  // As in etcd, the cluster accepts a password for such a user, and then rejects every login.
+  const user = await read(`/v1/auth/can?${new URLSearchParams({ user: name, permission: 'read', prefix: '' })}`);
+  if (user.has_password === false) throw { message: t('users.never', { name }) };
+}
 
 // Forms.
 
@@ -121,6 +156,7 @@ function permissionFields(...permissions) {
 export function show(route, { root, signal }) {
   // Users and roles are `[name, details]` pairs.
   let policy = null;
+  let limit = PAGE_SIZE;
 
   const top = h('div');
   const body = h('div');
@@ -128,17 +164,15 @@ export function show(route, { root, signal }) {
   const result = h('p', { role: 'status' });
   const checkFields = [text('name', { name: 'user', value: session.user }), permissionFields('READ', 'WRITE')];
   const checkForm = form(t('users.answer'), checkPermission, checkFields);
-  const split = h('div.split', { key: 'split' }, panel(t('users.ask'), checkForm, result), lists);
+  const search = field(t('search'), { type: 'search', oninput: draw });
+  const split = h('div.split', { key: 'split' }, panel(t('users.ask'), checkForm, result), h('div', search, lists));
   root.append(top, body);
 
   async function checkPermission(values) {
     const { user, permType, extent, start = '' } = values;
-    const query = new URLSearchParams({
-      user,
-      permission: permType.toLowerCase(),
-      [extent === 'key' ? extent : 'prefix']: start,
-    });
-    const { ok, data, error } = await get(`/v1/auth/can?${query}`, { signal });
+    const query = new URLSearchParams({ user, permission: permType.toLowerCase() });
+    const keys = `${extent === 'key' ? extent : 'prefix'}=${parseName(start)}`;
+    const { ok, data, error } = await get(`/v1/auth/can?${query}&${keys}`, { signal });
     if (!ok) {
       update(result);
       return explain(error);
@@ -156,13 +190,13 @@ export function show(route, { root, signal }) {
     const done = new Set();
 
     async function submit(values) {
-      for (const step of steps(values)) {
+      for (const step of await steps(values)) {
         // After an error, resubmitting skips the steps that succeeded.
         const name = JSON.stringify(step);
         if (done.has(name)) continue;
         const [path, body] = step;
         const { ok, error } = await request('POST', `/v3/auth/${path}`, { body });
-        if (!ok) return reason(error);
+        if (!ok) return done.size ? t('users.partly', { reason: reason(error) }) : reason(error);
         done.add(name);
       }
       return node.close();
@@ -192,17 +226,25 @@ export function show(route, { root, signal }) {
       h('div.field', { role: 'group', 'aria-label': t('users.role') }, h('span', t('users.role')), roles.map(checkbox)),
     ];
 
-    function stepsOf({ name = user, password, ...values }) {
-      const steps = [];
-      if (!user) steps.push(['user/add', password ? { name, password } : { name, options: { no_password: true } }]);
-      else if (password) steps.push(['user/changepw', { name, password }]);
-
+    async function stepsOf({ name = user, password, ...values }) {
       // Send only the roles whose checkbox has changed.
-      for (const role of roles) {
-        const isWanted = `role ${role}` in values;
-        if (isWanted === granted.includes(role)) continue;
-        steps.push(isWanted ? ['user/grant', { user: name, role }] : ['user/revoke', { name, role }]);
+      const wanted = roles.filter((role) => `role ${role}` in values);
+      const added = wanted.filter((role) => !granted.includes(role));
+      const grants = added.map((role) => ['user/grant', { user: name, role }]);
+      if (!user) {
+        return [['user/add', password ? { name, password } : { name, options: { no_password: true } }], ...grants];
       }
+
+      const revoked = granted.filter((role) => !wanted.includes(role));
+      const losesRoot = revoked.includes('root');
+      await checkUserChange(name, { hasPassword: password !== '', losesRoot });
+
+      // A new password ends the user's logins, so it follows what may fail. Only the role root goes later, because
+      // users who edit themselves need it until the end.
+      const revoke = (role) => ['user/revoke', { name, role }];
+      const steps = [...grants, ...revoked.filter((role) => role !== 'root').map(revoke)];
+      if (password) steps.push(['user/changepw', { name, password }]);
+      if (losesRoot) steps.push(revoke('root'));
       return steps;
     }
 
@@ -211,11 +253,20 @@ export function show(route, { root, signal }) {
 
   // Grants a permission to `role`, or creates a role with its first permission.
   function addPermission(role) {
-    const fields = [!role && text('name', { name: 'name' }), permissionFields('READ', 'WRITE', 'READWRITE')];
-    const stepsOf = ({ name = role, ...values }) => {
-      const grant = ['role/grant', { name, perm: permissionOf(values) }];
-      return role ? [grant] : [['role/add', { name }], grant];
-    };
+    const fields = [
+      role ? h('p', t('users.adds')) : text('name', { name: 'name' }),
+      permissionFields('READ', 'WRITE', 'READWRITE'),
+    ];
+
+    async function stepsOf({ name, ...values }) {
+      const perm = permissionOf(values);
+      if (!role) return [['role/add', { name }], ['role/grant', { name, perm }]];
+
+      // The role may have gained a permission since the screen was drawn.
+      const held = (await read('/v1/auth/policy')).roles[role] ?? [];
+      return [['role/grant', { name: role, perm: combined(perm, held.map(toEtcdPermission)) }]];
+    }
+
     open(role ? t('users.give', { name: role }) : t('users.newRole'), t('save'), fields, stepsOf);
   }
 
@@ -227,11 +278,18 @@ export function show(route, { root, signal }) {
     return h('li', describe(perm), ' ', revoke);
   }
 
+  function showMore() {
+    limit += PAGE_SIZE;
+    draw();
+  }
+
   // Renders the table of users or of roles. `cellOf` renders the second column, and `edit` opens the form for a row.
-  function listView(entries, { kind, title, column, editLabel, edit, cellOf }) {
+  function listView(all, { kind, title, column, editLabel, edit, cellOf }) {
+    const wanted = search.lastChild.value.toLowerCase();
+    const entries = all.filter((entry) => searchTextOf(entry).includes(wanted));
     if (!entries.length) return null;
 
-    const rows = entries.slice(0, MAX_ROWS).map(([name, details]) => {
+    const rows = entries.slice(0, limit).map(([name, details]) => {
       const actions = mayEdit() && [
         iconButton('pen', t(editLabel, { name }), () => edit(name, details.roles)),
         remove(t('users.delete', { name }), `${kind}/delete`, named(kind, name)),
@@ -239,8 +297,8 @@ export function show(route, { root, signal }) {
       return { key: name, cells: [[h('strong', name), ' ', actions], cellOf(details, name)] };
     });
     const columns = [[t('name'), 'name'], [t(column), 'name']];
-    const hidden = entries.length - MAX_ROWS;
-    return panel(t(title), table(t(title), columns, rows), hidden > 0 && `+ ${hidden}`);
+    const rest = entries.length > limit && moreRows(limit, entries.length, showMore);
+    return panel(t(title), table(t(title), columns, rows), rest);
   }
 
   function draw() {
@@ -273,7 +331,7 @@ export function show(route, { root, signal }) {
       edit: addPermission,
       cellOf: ({ perm = [] }, name) => h('ul', perm.map((one) => permissionItem(name, one))),
     });
-    update(lists, userList, roleList);
+    update(lists, userList, roleList, !userList && !roleList && empty(t('users.unmatched')));
   }
 
   async function refresh(force) {
