@@ -41,6 +41,10 @@ impl Backups {
         let mut status = BackupStatus { cluster_id: self.node.cluster_id(), ..BackupStatus::default() };
         let Some(config) = &self.node.config.archive else { return status };
         status.target = Some(config.normalized_target());
+        status.key_file = config.key_file.as_ref().map(|path| {
+            // A restore runs in another working directory.
+            std::path::absolute(path).unwrap_or_else(|_| path.clone()).display().to_string()
+        });
         status.cluster_id = self.archive_location().map(|source| source.cluster_id);
 
         let listing = self.catalog_cache.latest();

@@ -23,6 +23,9 @@ pub struct BackupStatus {
     /// Bucket or directory of the archive. Absent if this node has none; then only `health`, `advice`,
     /// `blocking_error`, `stopped` and `mismatches` are meaningful.
     pub target: Option<String>,
+    /// Path of the archive's encryption key on this node; absent if the node has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_file: Option<String>,
     /// Latest restorable time, in Unix milliseconds; absent until known.
     pub latest_restorable_ms: Option<u64>,
     /// Age of the latest restorable time in milliseconds, or the node's uptime until that is known.
