@@ -11,6 +11,7 @@ use crate::{Advice, ArchiverStatus, ConfigCheck, MemberBackupError, Mismatch, Se
 const MAX_TEST_RESTORE_AGE_MS: u64 = 2 * 86_400_000;
 
 const SAVE: &str = "kvorum backup create /backup {cluster}   # until this is fixed";
+const SAVE_LOCAL: &str = "kvorum backup create /backup --consistency local {cluster}   # until this is fixed";
 const SEE_LEADER: &str = "# see the leader's log for details; `kvorum status` shows which node that is";
 const AWAIT_REPAIR: &str =
     "# the leader takes a new base backup, at most once an hour; find out what changed the archive";
@@ -49,6 +50,8 @@ pub struct BackupVerdict {
 pub struct ArchiveState {
     /// Whether any member has an archive.
     pub is_configured: bool,
+    /// Whether no leader can be reached, so that only a local backup can succeed.
+    pub is_leaderless: bool,
     /// Why nothing is being archived.
     pub stopped: Option<String>,
     /// The archive settings that differ between members.
@@ -105,6 +108,7 @@ impl ArchiveState {
 
         Self {
             is_configured: !archivers.is_empty(),
+            is_leaderless: leader.is_none(),
             stopped: check.backup_stopped.clone(),
             mismatches: check.mismatches.iter().filter(|it| it.affects_backup()).cloned().collect(),
             errors: check.backup_errors.clone(),
@@ -124,6 +128,7 @@ impl ArchiveState {
 pub fn judge_archive(state: &ArchiveState) -> BackupVerdict {
     let error =
         |code, node_id, message, steps: &[&str]| advice(code, Severity::Error, node_id, message, steps);
+    let save = if state.is_leaderless { SAVE_LOCAL } else { SAVE };
     let mut found = Vec::new();
 
     if let Some(reason) = &state.stopped {
@@ -131,7 +136,7 @@ pub fn judge_archive(state: &ArchiveState) -> BackupVerdict {
             "backup_stopped",
             None,
             format!("continuous backup has stopped: {reason}"),
-            &[SAVE],
+            &[save],
         ));
     }
     if let Some(failure) = &state.unreadable {
@@ -142,19 +147,19 @@ pub fn judge_archive(state: &ArchiveState) -> BackupVerdict {
             "backup_damaged",
             None,
             format!("the archive is damaged: {damage}"),
-            &[AWAIT_REPAIR, SAVE],
+            &[AWAIT_REPAIR, save],
         ));
     }
     found.extend(state.mismatches.iter().map(Advice::mismatch));
     for MemberBackupError { node_id, message } in &state.errors {
         let message = format!("backup error on node {node_id}: {message}");
-        found.push(error("backup_needs_attention", Some(*node_id), message, &[SAVE]));
+        found.push(error("backup_needs_attention", Some(*node_id), message, &[save]));
     }
     if let Some(message) = state.writer.as_ref().and_then(lateness) {
         found.push(error("backup_late", None, message, &[SEE_LEADER]));
     }
     if let Some(message) = doubt(state) {
-        found.push(error("backup_unverified", None, message, &[SAVE]));
+        found.push(error("backup_unverified", None, message, &[save]));
     }
 
     let health = if !found.is_empty() {

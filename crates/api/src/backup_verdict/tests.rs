@@ -121,3 +121,12 @@ fn mismatch_fails_only_if_it_affects_backups() {
     assert_fails(&differing("archive_retention"), "config_mismatch", "archive_retention differs");
     assert_healthy(&differing("quota_bytes"));
 }
+
+#[test]
+fn backup_is_advised_to_be_local_only_without_a_leader() {
+    let check = ConfigCheck { backup_stopped: Some("no leader".to_owned()), ..ConfigCheck::default() };
+    for (leader, step) in [(Some(1), SAVE), (None, SAVE_LOCAL)] {
+        let verdict = judge_archive(&ArchiveState::of_cluster(&[], leader, &check, NOW));
+        assert_eq!(verdict.advice[0].steps, [step]);
+    }
+}
