@@ -2,7 +2,7 @@
 // The verdict and its reasons are the node's.
 
 import { issueItem, issuesOf } from '../advice.js';
-import { get, nameOf, poll } from '../api.js';
+import { get, nameOf, parseName, poll } from '../api.js';
 import {
   badge, code, count, duration, field, h, header, input, panel, s, shellQuote, time, undoCommand, update,
 } from '../dom.js';
@@ -26,6 +26,7 @@ addTexts('backups.', {
   gap: ['Nothing between {from} and {to} can be restored.', '{from} 至 {to} 之间无法恢复。'],
   restore: ['Restore', '恢复'],
   time: ['Point in time (local time zone)', '时间点（本地时区）'],
+  latest: ['Restore all data, as of the end of the archive, into a new cluster. Stop this cluster first.', '将全部数据恢复至归档的最新状态，作为新集群。请先停止本集群。'],
   quiet: ['There have been no writes since {time}, so the commands use that time.', '{time} 之后没有写入，因此命令使用该时间点。'],
   whole: ['Restore all data into a new cluster. Stop this cluster first.', '恢复全部数据为新集群。请先停止本集群。'],
   part: ['Restore a key prefix in this cluster. The command asks for confirmation.', '恢复本集群中某一前缀的键。命令执行前会要求确认。'],
@@ -42,22 +43,26 @@ const issueList = ({ health, advice }) => h('ul.issues', issuesOf(health, advice
 // Formats a timestamp for a `datetime-local` input.
 const localTime = (ms) => new Date(ms - new Date(ms).getTimezoneOffset() * MINUTE).toISOString().slice(0, -1);
 
+const secondOf = (ms) => Math.floor(ms / SECOND);
+
 function utcOffset(ms) {
   const ahead = -new Date(ms).getTimezoneOffset();
   return (ahead < 0 ? '-' : '+') + new Date(Math.abs(ahead) * MINUTE).toISOString().slice(11, 16);
 }
 
 // Renders the commands for a full restore and for undoing a prefix. Undo uses the cluster's own history from
-// `historyStart` on, and the archive before that.
-function commands({ target, cluster_id: cluster, historyStart }, ms, prefix) {
+// `historyStart` on, and the archive before that. With `isLatest`, the restore includes whatever is archived by the time
+// it runs.
+function commands({ target, cluster_id: cluster, key_file: keyFile, historyStart }, ms, prefix, isLatest) {
   const next = ' \\\n  ';
-  const archive = `${shellQuote(nameOf(target))}${next}--cluster ${cluster} `;
+  const key = keyFile ? `${next}--key-file ${shellQuote(nameOf(keyFile))}` : '';
+  const archive = `${shellQuote(nameOf(target))}${key}${next}--cluster ${cluster}`;
   const at = `'${localTime(ms).replace('.000', '')}${utcOffset(ms)}'`;
-  const undoOptions = `${ms >= historyStart ? '' : `--archive ${archive}`}--since ${at}`;
+  const undoOptions = `${ms >= historyStart ? '' : `--archive ${archive} `}--since ${at}`;
   return [
-    h('p', t('backups.whole')),
-    code(`kvorum restore --from ${archive}--at ${at}${next}--data-dir /var/lib/kvorum`),
-    undoCommand(t('backups.part'), nameOf(prefix || 'PREFIX'), undoOptions),
+    h('p', t(isLatest ? 'backups.latest' : 'backups.whole')),
+    code(`kvorum restore --from ${archive}${isLatest ? '' : ` --at ${at}`}${next}--data-dir /var/lib/kvorum`),
+    undoCommand(t('backups.part'), parseName(prefix || 'PREFIX'), undoOptions),
   ];
 }
 
@@ -76,7 +81,8 @@ function describeTest(test) {
 export function show(route, { root, title, signal }) {
   let status = null;
   let now = 0;
-  let selected = null;
+  // The time that the user has chosen. Until then, the screen follows the end of the archive.
+  let picked = null;
 
   const top = h('div');
   const body = h('div');
@@ -99,9 +105,7 @@ export function show(route, { root, title, signal }) {
     s('svg', { viewBox: '0 0 600 100', preserveAspectRatio: 'none' }, area, edge, mark),
   );
 
-  const pickTyped = () => {
-    if (when.value) pick(new Date(when.value).getTime());
-  };
+  const pickTyped = () => pick(when.value ? new Date(when.value).getTime() : null);
   const when = h('input', { type: 'datetime-local', step: 1, onblur: draw, onchange: pickTyped });
   const prefix = input({ oninput: draw });
   const line = h(
@@ -114,6 +118,7 @@ export function show(route, { root, title, signal }) {
 
   function draw() {
     const { windows } = status;
+    const selected = nearestRestorable(windows, picked ?? windows.at(-1).to.time_ms);
     const first = windows[0].from.time_ms;
     const x = (ms) => ((600 * (ms - first)) / (now - first || 1)).toFixed(1);
     const boxes = windows.map(({ from, to }) => `M${x(from.time_ms)} 2V98H${x(to.time_ms)}V2z`).join('');
@@ -133,16 +138,21 @@ export function show(route, { root, title, signal }) {
 
     // Do not overwrite a date while the user is typing it.
     if (document.activeElement !== when) when.value = localTime(selected).slice(0, 19);
-    const isLater = localTime(status.written).slice(0, 19) < localTime(selected).slice(0, 19);
+
+    // The input has whole seconds, so the second of the last write stands for that write.
+    const { written, health } = status;
+    const at = secondOf(selected) >= secondOf(written) ? written : selected;
+    const isLatest = picked === null && health === 'healthy';
+    const isQuiet = !isLatest && secondOf(selected) > secondOf(written);
     update(
       ready,
-      isLater && h('p', badge('quiet', t('backups.quiet', { time: time(status.written) }))),
-      commands(status, Math.min(selected, status.written), prefix.value),
+      isQuiet && h('p', badge('quiet', t('backups.quiet', { time: time(written) }))),
+      commands(status, at, prefix.value, isLatest),
     );
   }
 
   function pick(ms) {
-    selected = nearestRestorable(status.windows, Math.floor(ms / SECOND) * SECOND);
+    picked = ms === null ? null : secondOf(ms) * SECOND;
     draw();
   }
 
@@ -173,7 +183,7 @@ export function show(route, { root, title, signal }) {
     title(headline);
     update(top, header(headline, lead), issueList(data));
     update(body, windows.length > 0 ? line : data.last_error);
-    if (windows.length) pick(selected ?? windows.at(-1).to.time_ms);
+    if (windows.length) draw();
   }
 
   poll(POLL_INTERVAL, signal, async () => {

@@ -19,6 +19,9 @@ await sample.fill(cluster);
 after(closeBrowser);
 after(() => cluster.stop());
 
+// Chooses the time that the Backups screen shows, so that it stops following the archive.
+const pickShownTime = (page) => page.$eval('[type=datetime-local]', (input) => input.dispatchEvent(new Event('change')));
+
 test('locks list holders and waiters, and revoking the lease releases them', () => withPage(cluster, '#/leases', async (page) => {
   await waitForText(page, 'Locks and elections', 'locks/nightly-report', 'scheduler-a');
   const row = () => page.$$eval('tr', (rows) => rows.find(({ innerText }) => innerText.startsWith('elections/scheduler')).innerText);
@@ -44,6 +47,7 @@ test('displayed command restores the selected point in time', () => withPage(clu
   await waitForText(page, 'can be restored', `${archive} is`, /No test restore yet|The test restore at .* succeeded/);
   const to = await page.$eval('.plot .area', (area) => Number(/H([\d.]+)/.exec(area.getAttribute('d'))[1]));
   assert.ok(to > 500, `the idle period is restorable: ${to} of 600`);
+  await pickShownTime(page);
   const [command] = await page.$$eval('.code pre', (all) => all.map(({ innerText }) => innerText));
   assert.match(command, /^kvorum restore --from .* --at '\d{4}-[^']*\+05:30'/s);
   const [written] = /(?<=--at ')[^.+]*/.exec(command);
@@ -64,6 +68,7 @@ test('displayed undo command uses the archive only once the history is compacted
   await archived(await cluster.put('compacted/key', 'old'));
   await withPage(cluster, '#/backups', async (page) => {
     await waitForText(page, 'kvorum undo PREFIX --since');
+    await pickShownTime(page);
     const deletion = await cluster.requestOk('DELETE', '/v1/kv/compacted/key');
     await cluster.requestOk('POST', '/v1/compact', { revision: deletion.data.revision });
     await archived(deletion);
