@@ -21,7 +21,9 @@ fn concurrently(count: usize, script: &str) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn guide_syncs_promotes_rolls_back_and_moves_in_from_consul() {
     let mut cluster = Builder::new().bootstrap(1).await;
-    let operator = Operator::new();
+    let mut operator = Operator::new();
+    operator.set("CI_PASSWORD", "of-ci");
+    operator.follow("ci-user", &mut cluster, 1).await;
     operator.follow("first-sync", &mut cluster, 1).await;
     operator.follow("dry-run", &mut cluster, 1).await;
     operator.follow("export-dir", &mut cluster, 1).await;
@@ -56,7 +58,7 @@ async fn guide_renders_an_upstream_and_keeps_it_after_a_bad_value() {
          kvorum put web/a 10.1.0.1:80; {watch} > log 2>&1 &
          await 10.1.0.1 loaded
          kvorum put web/b '10.1.0.2; include /etc/passwd'; await 'jq: error' log
-         kvorum put web/b 10.1.0.3:80; await 10.1.0.3 loaded
+         echo 10.1.0.3:80 | kvorum put web/b -; await 10.1.0.3 loaded
          kill $!; wait"
     );
     operator.ok(&session, &cluster).await;
