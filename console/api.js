@@ -94,9 +94,11 @@ export async function logIn(name, password, reason) {
 
 function allowRenewal(name, password) {
   renewLogin = () => logIn(name, password);
-  AbortSignal.any([session.signal, AbortSignal.timeout(RENEWAL_PERIOD)]).onabort = () => {
+  const forget = () => {
     renewLogin = null;
   };
+  setTimeout(forget, RENEWAL_PERIOD);
+  sessionEvents.addEventListener('user', forget, { once: true });
 }
 
 // Forgets the login at once, and then ends its token in the cluster. Returns `{ isEnded, expiresAt }`. The time, in
