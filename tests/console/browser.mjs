@@ -2,7 +2,7 @@
 //
 // CONSOLE_BROWSER is the browser binary. Packages are resolved from the working directory. With CONSOLE_FILES=1,
 // `console/` is served from the repository instead of from the binary. CONSOLE_FILES can also be the URL of another
-// node's console, such as one of another release.
+// node's console, such as one of another release. CONSOLE_PROFILE is a browser profile to use instead of an empty one.
 
 import assert from 'node:assert/strict';
 import { appendFileSync, existsSync, readFileSync } from 'node:fs';
@@ -25,6 +25,7 @@ export const PHONE = { width: 390, height: 844, isMobile: true, hasTouch: true }
 let browser = null;
 const launch = () => puppeteer.launch({
   executablePath: process.env.CONSOLE_BROWSER,
+  userDataDir: process.env.CONSOLE_PROFILE,
   // Chromium's sandbox does not work as root, and the tests need no background networking.
   args: [...(process.getuid() === 0 ? ['--no-sandbox'] : []), '--disable-background-networking', '--disable-component-update',
     '--no-first-run', '--force-color-profile=srgb', '--font-render-hinting=none', '--hide-scrollbars',
@@ -49,10 +50,10 @@ async function readFile(name) {
 }
 
 // Serves the files from CONSOLE_FILES, with the node's response headers.
-async function serveFiles(page) {
+export async function serveFiles(page) {
   const devtools = await page.createCDPSession();
   devtools.on('Fetch.requestPaused', async ({ requestId, request, responseHeaders = [] }) => {
-    const file = new URL(request.url).pathname.slice('/console/'.length) || 'index.html';
+    const file = new URL(request.url).pathname.split('/console/')[1] || 'index.html';
     const content = await readFile(file);
     const replaced = ['content-length', 'content-type'];
     const command = responseHeaders.length === 0 || !content ? ['Fetch.continueRequest', { requestId }] : ['Fetch.fulfillRequest', {

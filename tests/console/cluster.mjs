@@ -82,6 +82,7 @@ export class Cluster {
   async #fetch(id, path, { method, headers, body } = {}) {
     if (!this.caFile) return fetch(this.origin(id) + path, { method, headers, body });
     const options = { method, headers: { Authorization: `Bearer ${this.#secret}`, ...headers }, ca: readFileSync(this.caFile), agent: false };
+    for (const [option, file] of [['cert', 'client.crt'], ['key', 'client.key']]) options[option] = readFileSync(join(this.dir, file));
     const [response] = await once(request(this.origin(id) + path, options).end(body), 'response');
     return new Response(await buffer(response), { status: response.statusCode, headers: response.headers });
   }
@@ -119,6 +120,11 @@ export class Cluster {
     node.ref();
     node.kill('SIGKILL');
     await exited;
+  }
+
+  // Sends a signal to a node, such as SIGSTOP.
+  signal(id, name) {
+    this.#running.get(id).kill(name);
   }
 
   // Restarts a killed node, optionally with different flags.

@@ -20,6 +20,22 @@ install_browser() {
     once "$PACKAGES" unpack_packages
 }
 
+# install_nginx: unpacks Debian's nginx, and sets CONSOLE_NGINX. Installing the package would start a web server.
+install_nginx() {
+    CONSOLE_NGINX=$(PATH=$PATH:/usr/sbin command -v nginx) || {
+        once "$CACHE_DIR/nginx" unpack_nginx || die 'failed to download the package nginx'
+        CONSOLE_NGINX=$CACHE_DIR/nginx/usr/sbin/nginx
+    }
+    export CONSOLE_NGINX
+}
+
+unpack_nginx() {
+    local as_root=()
+    ((EUID == 0)) || as_root=(sudo)
+    update_package_lists "${as_root[@]}"
+    (cd "$1" && apt-get -qq download nginx && dpkg-deb --extract nginx_*.deb .)
+}
+
 # in_browser ARGUMENT...: runs Node.js with the environment that scripts need to start Kvorum nodes and a browser.
 in_browser() {
     # shellcheck disable=SC2153  # set by the caller

@@ -38,16 +38,23 @@ declare -A PARTS=(
     [proxy]='the console and the API documentation work under a path'
     [failover]='an open page survives node failures'
     [outage]='with TLS and authentication, the page works through failover and quorum loss'
+    [nodes]='a hung node is left, a failed probe is repeated, and stale data is marked'
+    [nginx]='behind nginx, the page survives its node'
+    [user_change]='with JWTs, a change of user clears every tab, and a form outlasts its token'
+    [client_certificate]='a client certificate logs in, also after failover'
+    [load]='load is grouped by prefix, and advice is translated'
+    [api_explorer]='the API explorer shows text, and obeys the console mode'
     [growth]='an open page does not leak memory'
 )
 ORDER=(screens keyboard keys editor widths usage undo undo_cases compare many_keys live operations users logins
-    read_only proxy failover outage growth)
+    read_only proxy failover outage nodes nginx user_change client_certificate load api_explorer growth)
 
 chosen=("$@")
 ((${#chosen[@]} > 0)) || chosen=("${ORDER[@]}")
 for name in "${chosen[@]}"; do [[ -v PARTS[$name] ]] || die "unknown suite $name; expected one of: ${ORDER[*]}"; done
 
 install_browser
+[[ " ${chosen[*]} " != *' nginx '* ]] || install_nginx
 for port in 1 2 3 4 5 6; do require_free_port $((BASE_PORT + port)); done
 for name in "${chosen[@]}"; do
     part "${PARTS[$name]}" run_interruptible in_browser --test --test-reporter=spec "$CONSOLE_TESTS/$name.test.mjs"
