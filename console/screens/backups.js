@@ -51,8 +51,8 @@ function utcOffset(ms) {
 }
 
 // Renders the commands for a full restore and for undoing a prefix. Undo uses the cluster's own history from
-// `historyStart` on, and the archive before that. With `isLatest`, the restore includes whatever is archived by the time
-// it runs.
+// `historyStart` on, and the archive before that. With `isLatest`, the restore includes whatever is archived by the
+// time it runs.
 function commands({ target, cluster_id: cluster, key_file: keyFile, historyStart }, ms, prefix, isLatest) {
   const next = ' \\\n  ';
   const key = keyFile ? `${next}--key-file ${shellQuote(nameOf(keyFile))}` : '';
@@ -64,6 +64,14 @@ function commands({ target, cluster_id: cluster, key_file: keyFile, historyStart
     code(`kvorum restore --from ${archive}${isLatest ? '' : ` --at ${at}`}${next}--data-dir /var/lib/kvorum`),
     undoCommand(t('backups.part'), parseName(prefix || 'PREFIX'), undoOptions),
   ];
+}
+
+// Returns whether nothing was written between the end of the last window and the latest restorable time. The windows
+// come from a listing that may be some seconds old.
+async function isIdleAtEnd({ windows, latest_restorable_ms: last }, signal) {
+  if (!windows.length || !last) return false;
+  const { data } = await get(`/v1/revision?at=${last}`, { signal });
+  return data?.revision === windows.at(-1).to.revision;
 }
 
 function headlineOf({ health, windows }, now) {
@@ -169,14 +177,14 @@ export function show(route, { root, title, signal }) {
     }
   }
 
-  function showArchive(data, historyStart) {
+  function showArchive(data, historyStart, isIdle) {
     const { windows, target, latest_restorable_ms: last, lag_ms: lag } = data;
     status = { ...data, historyStart };
     now = last ? last + lag : Date.now();
 
     // The idle period after the last write is restorable too. For any time in it, the command uses that write's time.
     status.written = windows.at(-1)?.to.time_ms;
-    if (status.written < last) windows.at(-1).to.time_ms = last;
+    if (isIdle && status.written < last) windows.at(-1).to.time_ms = last;
 
     const headline = headlineOf(data, now);
     const lead = [last && t('backups.lead', { target, span: duration(lag / SECOND) }), describeTest(data.last_test_restore)];
@@ -192,13 +200,14 @@ export function show(route, { root, title, signal }) {
       get('/v1/backup/status', { signal }),
       get('/v1/revision?at=0', { signal }),
     ]);
+    const isIdle = data?.target && (await isIdleAtEnd(data, signal));
     if (signal.aborted || (status && error?.code === 'unreachable')) return;
 
     if (!ok) {
       update(top, header(t('screen.backups'), explain(error)));
       update(body);
     } else if (data.target) {
-      showArchive(data, lookup.data?.oldest?.time_ms ?? Infinity);
+      showArchive(data, lookup.data?.oldest?.time_ms ?? Infinity, isIdle);
     } else {
       showUnconfigured(data);
     }
