@@ -31,6 +31,8 @@ declare -A PARTS=(
     [compare]='an undo writes what its button names, and times mean what the screen shows'
     [many_keys]='a tree of a million keys opens with few requests'
     [live]='pausing, filtering and failover lose no changes'
+    [lists]='Live, Leases and Users cover everything, or say what they omit'
+    [backups]='the commands restore what the Backups screen shows'
     [operations]='leases, backups and load'
     [users]='logins, users and roles'
     [logins]='logging out ends the token, and failovers and restarts do not'
@@ -46,8 +48,8 @@ declare -A PARTS=(
     [api_explorer]='the API explorer shows text, and obeys the console mode'
     [growth]='an open page does not leak memory'
 )
-ORDER=(screens keyboard keys editor widths usage undo undo_cases compare many_keys live operations users logins
-    read_only proxy failover outage nodes nginx user_change client_certificate load api_explorer growth)
+ORDER=(screens keyboard keys editor widths usage undo undo_cases compare many_keys live lists backups operations users
+    logins read_only proxy failover outage nodes nginx user_change client_certificate load api_explorer growth)
 
 chosen=("$@")
 ((${#chosen[@]} > 0)) || chosen=("${ORDER[@]}")
