@@ -27,6 +27,7 @@ pub(super) fn narrow(
     view: &View<'_>,
     request: &RangeRequest,
     scan_budget: &ScanBudget<'_>,
+    count_range: impl FnOnce() -> Result<u64, ReadError>,
 ) -> Result<Option<LastKeys>, ReadError> {
     let Some(limit) = request.limit else { return Ok(None) };
     if request.sort != Some(Sort::descending(SortBy::Key)) || request.revisions.any() {
@@ -36,7 +37,7 @@ pub(super) fn narrow(
     // The key beyond the limit shows that there are more.
     let mut needed = limit.saturating_add(1);
     let at = request.at.unwrap_or(view.head.revision);
-    let whole_count = view.count(&Bounds::from_range(&request.keys, true), at, scan_budget)?;
+    let whole_count = count_range()?;
     if whole_count <= needed.saturating_mul(MIN_RATIO) {
         return Ok(None);
     }

@@ -123,7 +123,8 @@ impl Source for View<'_> {
         request: &RangeRequest,
         scan_budget: &ScanBudget<'_>,
     ) -> Result<Option<LastKeys>, ReadError> {
-        last_keys::narrow(self, request, scan_budget)
+        let count_range = || Source::count(self, &request.keys, request.at, scan_budget);
+        last_keys::narrow(self, request, scan_budget, count_range)
     }
 }
 
