@@ -11,7 +11,7 @@ use std::thread;
 
 use walkdir::WalkDir;
 
-use super::source::{MAX_BYTES, MAX_KEYS, Source, too_large};
+use super::source::{KEY_OVERHEAD_BYTES, MAX_BYTES, Source, too_large};
 use crate::args::MAX_VALUE_BYTES;
 use crate::failure::Failure;
 use crate::key_files::{check_directory, check_link, is_skipped};
@@ -46,14 +46,17 @@ fn list(directory: &Path, origin: &str) -> Result<Vec<PathBuf>, Failure> {
     let walk = WalkDir::new(directory).min_depth(1).follow_links(true).into_iter();
 
     let mut files = Vec::new();
-    for (count, entry) in walk.filter_entry(|entry| !is_skipped(entry.file_name())).enumerate() {
+    let mut bytes = 0;
+    for entry in walk.filter_entry(|entry| !is_skipped(entry.file_name())) {
+        let entry = entry.map_err(|error| walk_failure(directory, &error))?;
+        let path = entry.path();
+
         // Directories count too, because links can multiply them without end.
-        if count >= MAX_KEYS {
+        bytes += KEY_OVERHEAD_BYTES + path.as_os_str().len();
+        if bytes > MAX_BYTES {
             return Err(too_large(origin));
         }
 
-        let entry = entry.map_err(|error| walk_failure(directory, &error))?;
-        let path = entry.path();
         if entry.path_is_symlink() {
             check_link(path, &root).map_err(|error| Failure::cannot_read(path, error))?;
         }

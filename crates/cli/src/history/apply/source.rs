@@ -21,9 +21,7 @@ use crate::output::{Io, escape, human_size};
 /// The limit on the memory of a source.
 pub(super) const MAX_BYTES: usize = 256 << 20;
 /// The memory of a key, apart from its name and value.
-const KEY_OVERHEAD_BYTES: usize = 256;
-/// The most keys that fit in the limit.
-pub(super) const MAX_KEYS: usize = MAX_BYTES / KEY_OVERHEAD_BYTES;
+pub(super) const KEY_OVERHEAD_BYTES: usize = 256;
 
 /// The keys of a source, under the names that they get in the cluster.
 pub(super) struct Source {
