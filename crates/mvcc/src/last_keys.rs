@@ -44,7 +44,9 @@ pub(super) fn narrow(
 
     let mut current = view.cursor(CURRENT, Bounds::from_range(&request.keys, false).scan());
     current.last()?;
-    while let Some((key, stored)) = current.entry() {
+    // Keys that were created after `at` do not help, so stop before this costs as much as reading all.
+    for _ in 0..whole_count / MIN_RATIO {
+        let Some((key, stored)) = current.entry() else { break };
         scan_budget.count(key.len() + stored.len())?;
         let (header, _) = Record::decode(stored).map_err(corrupt_record)?;
         needed -= u64::from(header.create_revision <= at);
