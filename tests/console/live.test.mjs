@@ -15,7 +15,7 @@ after(() => cluster.stop());
 const write = async (start, count) => {
   for (let at = 0; at < count; at += 1) await cluster.put(`live/${start}-${at}`, `value ${at}`);
 };
-const listed = (page) => page.$$eval('tbody tr a', (keys) => keys.map(({ innerText }) => innerText));
+const listed = (page) => page.$$eval('tbody td:nth-child(3) a', (keys) => keys.map(({ innerText }) => innerText));
 const names = (start, count) => Array.from({ length: count }, (_, at) => `live/${start}-${at}`).reverse();
 
 test('pausing and filtering lose no changes', () => withPage(cluster, '#/live/live/', async (page) => {
@@ -57,7 +57,8 @@ test('watch resumes after the buffer fills', () => withPage(cluster, '#/live/man
   await waitForText(page, 'Buffer full');
   await press(page, 'Resume');
   await waitForText(page, /of 6,500 changes since/);
-  assert.ok((await listed(page)).length <= 2_000);
+  assert.equal((await listed(page)).length, 2_000);
+  assert.match(await textOf(page), /4,500 older changes/);
   assert.equal((await listed(page))[0], 'many/6499');
 }));
 
