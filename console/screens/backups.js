@@ -66,11 +66,11 @@ function commands({ target, cluster_id: cluster, key_file: keyFile, historyStart
   ];
 }
 
-// Returns whether nothing was written between the end of the last window and the latest restorable time. The windows
-// come from a listing that may be some seconds old.
-async function isIdleAtEnd({ windows, latest_restorable_ms: last }, signal) {
-  if (!windows.length || !last) return false;
-  const { data } = await get(`/v1/revision?at=${last}`, { signal });
+// Returns whether nothing has been written since the end of the last window, which comes from a listing that may be
+// some seconds old. `/v1/revision` cannot tell, because it dates a write by the sample that follows it.
+async function isIdleAtEnd({ windows }, signal) {
+  if (!windows.length) return false;
+  const { data } = await get('/v1/status', { signal });
   return data?.revision === windows.at(-1).to.revision;
 }
 
