@@ -271,11 +271,13 @@ export function undoCommand(label, prefix, options) {
   return [h('p', label), code(`kvorum undo ${args}`)];
 }
 
+// A modal dialog covers everything outside it, so notifications go into the topmost one.
+const toastArea = () => [...document.querySelectorAll('.toasts:not(dialog:not([open]) *)')].at(-1);
+
 // Shows a notification for a few seconds; `bad` ones stay longer.
 export function toast(label, kind = 'quiet') {
   const node = h('p', badge(kind, label));
-  // A modal dialog covers everything outside it.
-  [...document.querySelectorAll('.toasts:not(dialog:not([open]) *)')].at(-1).append(node);
+  toastArea().append(node);
   setTimeout(() => node.remove(), kind === 'bad' ? 15_000 : 5_000);
 }
 
@@ -380,6 +382,7 @@ export function dialog(title, ...content) {
 
   node.closed = new Promise((resolve) => {
     node.onclose = () => {
+      toastArea().append(...node.querySelectorAll('.toasts > *'));
       node.remove();
       resolve(node.returnValue);
     };

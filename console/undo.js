@@ -226,7 +226,6 @@ async function undo(label, changes, plan, range) {
     return null;
   });
 
-  // The dialog has closed, and no longer takes the notification with it.
   if (writing) await report(plan, writing, userSignal);
   return Boolean(writing);
 }
