@@ -13,6 +13,8 @@ const POLL_INTERVAL = 5_000;
 const PAGE_SIZE = 100;
 // Roles that exist even if the policy does not list them.
 const BUILT_IN = ['root', 'kvorum:monitoring'];
+// The steps that a form sends only once, each with the fields that it saves.
+const FINAL_STEPS = { 'user/add': ['name', 'password'], 'user/changepw': ['password'], 'role/add': ['name'] };
 
 addTexts('users.', {
   title: ['Users and roles', '用户与角色'],
@@ -121,6 +123,13 @@ async function read(path) {
   return data;
 }
 
+// Returns the roles that a user has now.
+async function currentRoles(name) {
+  const { all, users } = await read('/v1/auth/policy');
+  if (!all) throw { code: 'permission_denied' };
+  return Object.hasOwn(users, name) ? users[name] : [];
+}
+
 // Throws if a change to an existing user is bound to fail. It takes several requests, which cannot be rolled back.
 async function checkUserChange(name, { hasPassword, losesRoot }) {
   if (name === 'root' && losesRoot && (await read('/v1/auth/policy')).enabled) throw { message: t('users.keeps') };
@@ -190,14 +199,14 @@ export function show(route, { root, signal }) {
     const done = new Set();
 
     async function submit(values) {
-      for (const step of await steps(values)) {
-        // After an error, resubmitting skips the steps that succeeded.
-        const name = JSON.stringify(step);
-        if (done.has(name)) continue;
-        const [path, body] = step;
+      for (const [path, body] of await steps(values)) {
+        if (path in FINAL_STEPS && done.has(path)) continue;
         const { ok, error } = await request('POST', `/v3/auth/${path}`, { body });
         if (!ok) return done.size ? t('users.partly', { reason: reason(error) }) : reason(error);
-        done.add(name);
+
+        // If a later step fails, the form stays open and must go on showing what was saved.
+        done.add(path);
+        for (const name of FINAL_STEPS[path] ?? []) node.querySelector(`[name=${name}]`).readOnly = true;
       }
       return node.close();
     }
@@ -226,22 +235,30 @@ export function show(route, { root, signal }) {
       h('div.field', { role: 'group', 'aria-label': t('users.role') }, h('span', t('users.role')), roles.map(checkbox)),
     ];
 
+    // The roles whose checkbox has changed in any attempt to save. The others stay as they are, even if another client
+    // has changed them.
+    const edited = new Set();
+
     async function stepsOf({ name = user, password, ...values }) {
-      // Send only the roles whose checkbox has changed.
-      const wanted = roles.filter((role) => `role ${role}` in values);
-      const added = wanted.filter((role) => !granted.includes(role));
+      const isWanted = (role) => `role ${role}` in values;
+      for (const role of roles) if (isWanted(role) !== granted.includes(role)) edited.add(role);
+
+      // An earlier attempt may have saved a part, even if its response was lost.
+      const held = await currentRoles(name);
+      const added = roles.filter((role) => edited.has(role) && isWanted(role) && !held.includes(role));
+      const revoked = held.filter((role) => edited.has(role) && !isWanted(role));
       const grants = added.map((role) => ['user/grant', { user: name, role }]);
+      const revoke = (role) => ['user/revoke', { name, role }];
       if (!user) {
-        return [['user/add', password ? { name, password } : { name, options: { no_password: true } }], ...grants];
+        const credentials = password ? { password } : { options: { no_password: true } };
+        return [['user/add', { name, ...credentials }], ...grants, ...revoked.map(revoke)];
       }
 
-      const revoked = granted.filter((role) => !wanted.includes(role));
       const losesRoot = revoked.includes('root');
       await checkUserChange(name, { hasPassword: password !== '', losesRoot });
 
       // A new password ends the user's logins, so it follows what may fail. Only the role root goes later, because
       // users who edit themselves need it until the end.
-      const revoke = (role) => ['user/revoke', { name, role }];
       const steps = [...grants, ...revoked.filter((role) => role !== 'root').map(revoke)];
       if (password) steps.push(['user/changepw', { name, password }]);
       if (losesRoot) steps.push(revoke('root'));

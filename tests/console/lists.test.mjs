@@ -198,6 +198,43 @@ test('users are searched and paged', async () => {
   });
 });
 
+test('user form saves what it shows after a partial failure', () => withPage(cluster, '#/users', async (page) => {
+  // Toggles the roles and saves. The request that names the role `failing` is rejected.
+  async function save(roles, failing) {
+    await page.evaluate((role) => Object.assign(window, { failing: role }), failing);
+    for (const role of roles) await page.locator(`dialog input[name="role ${role}"]`).click();
+    await page.locator('dialog button.main').click();
+    await (failing ? waitForText(page, 'Only part of the change was saved') : waitForNoText(page, 'Cancel'));
+    return (await policy()).users.carla.toSorted();
+  }
+
+  await page.evaluate(() => {
+    const send = window.fetch;
+    const rejection = () => Response.json({ code: 9, message: 'rejected' }, { status: 400 });
+    window.fetch = async (url, options) => (options.body?.includes(`"${window.failing}"`) ? rejection() : send(url, options));
+  });
+  await allowWriting(page);
+  await waitForText(page, 'New user');
+  await search(page, 'carla');
+
+  await press(page, 'New user');
+  await fill(page, 'dialog input[name=name]', 'carla');
+  assert.deepEqual(await save(['root', 'reports'], 'reports'), ['root']);
+  assert.deepEqual(await save(['root', 'reports']), []);
+
+  await press(page, 'Edit carla');
+  assert.deepEqual(await save(['root', 'reports'], 'reports'), ['root']);
+  assert.deepEqual(await save(['root', 'reports']), []);
+
+  for (const role of ['root', 'reports']) await change('user/grant', { user: 'carla', role });
+  await waitForText(page, /carla\s+(reports, root|root, reports)/);
+  await press(page, 'Edit carla');
+  assert.deepEqual(await save(['root', 'reports'], 'root'), ['root']);
+  // A role that another client grants meanwhile is kept.
+  await change('user/grant', { user: 'carla', role: 'kvorum:monitoring' });
+  assert.deepEqual(await save(['root', 'reports']), ['kvorum:monitoring', 'reports', 'root']);
+}));
+
 // The remaining tests need authentication.
 
 test('form that would take the role of root changes nothing', async () => {
