@@ -3,7 +3,7 @@
 import { t } from './i18n.js';
 import { isDown, originsToTry, recordMembers, send } from './nodes.js';
 import {
-  changeUser, isPassword, isToken, recordRead, session, sessionEvents, setLogin, updateSession,
+  changeUser, expireLogin, isPassword, isToken, recordRead, session, sessionEvents, setLogin, updateSession,
 } from './session.js';
 
 export { liveOrigins } from './nodes.js';
@@ -201,7 +201,7 @@ async function recoverLogin(status, error, token, { at, first, isWrite, isRetry 
   }
 
   issuedToken = '';
-  setLogin(session.user, '');
+  expireLogin();
   return askForLogin(error, isWrite);
 }
 

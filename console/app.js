@@ -5,7 +5,7 @@ import { get, logIn, logOut, sleep } from './api.js';
 import { badge, button, dialog, empty, field, form, h, icon, link, time, toast, update } from './dom.js';
 import { explain, language, loadSetting, saveSetting, setLanguage, t } from './i18n.js';
 import { checkNodes, isDown } from './nodes.js';
-import { hasLeftElsewhere, session, sessionEvents, updateSession } from './session.js';
+import { hasLeftElsewhere, hasUser, session, sessionEvents, updateSession } from './session.js';
 
 // The screens, each with the shortcut key that follows `g`.
 const SCREENS = { cluster: 'c', keys: 'k', history: 'h', live: 'l', leases: 'e', users: 'u', backups: 'b', load: 'o' };
@@ -149,11 +149,11 @@ function writingItem() {
   });
 }
 
-function loginItem() {
-  const { token, user } = session;
-  if (token) return menuItem('leave', t('login.leave', { user }), leave);
-  return menuItem('user', t('login.do'), () => session.promptLogin({}));
-}
+// An expired login has both items, because its data stays until the user logs out.
+const loginItems = () => [
+  !session.token && menuItem('user', t('login.do'), () => session.promptLogin({})),
+  hasUser() && menuItem('leave', t('login.leave', session), leave),
+];
 
 function renderTools() {
   const scheme = loadSetting('scheme') ?? 'auto';
@@ -166,7 +166,7 @@ function renderTools() {
   update(
     byId('tools'),
     writingItem(),
-    loginItem(),
+    loginItems(),
     menuItem(scheme, t(`scheme.${scheme}`), changeScheme),
     menuItem('language', t('tool.language'), changeLanguage),
     menuItem('board', t('tool.keys'), showHelp),

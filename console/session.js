@@ -44,6 +44,8 @@ export const session = {
   token: isToken(storedToken) ? storedToken : '',
   // The name outlasts an expired token, so that the same user can log in and continue.
   user: loadSetting('user', TAB_STORAGE) ?? '',
+  // The nodes have rejected the token, but the tab still has what was loaded with it.
+  isExpired: Boolean(loadSetting('expired', TAB_STORAGE)),
   // Aborts when the user changes.
   signal: userController.signal,
   // Whether the user has enabled writes, and whether the console mode allows them.
@@ -85,7 +87,9 @@ export function recordRead(path, hasFailed) {
 // stored under a hash, so that the user's name does not stay in the browser.
 const markerName = () => `logout ${[...session.user].reduce((hash, char) => (hash * 31 + char.codePointAt()) | 0, 0)}`;
 const currentMarker = () => loadSetting(markerName()) ?? '';
-const hasUser = () => Boolean(session.user || session.token);
+
+// Returns whether the tab belongs to a user, whose login may have expired.
+export const hasUser = () => Boolean(session.user || session.token || session.isExpired);
 
 // Returns whether this tab's user has left in another tab.
 export const hasLeftElsewhere = () => hasUser() && currentMarker() !== (loadSetting('marker', TAB_STORAGE) ?? '');
@@ -94,14 +98,19 @@ export const hasLeftElsewhere = () => hasUser() && currentMarker() !== (loadSett
  * Sets the login, and keeps the screen. A password is never stored.
  * @param {string} user
  * @param {string} token
+ * @param {boolean} [isExpired]
  */
-export function setLogin(user, token) {
-  Object.assign(session, { user, token, declined: false });
+export function setLogin(user, token, isExpired = false) {
+  Object.assign(session, { user, token, isExpired, declined: false });
+  saveSetting('expired', isExpired ? 'yes' : '', TAB_STORAGE);
   saveSetting('user', user, TAB_STORAGE);
   saveSetting('token', isPassword(token) ? '' : token, TAB_STORAGE);
   saveSetting('marker', currentMarker(), TAB_STORAGE);
   updateSession('session');
 }
+
+// Discards a token that the nodes have rejected.
+export const expireLogin = () => setLogin(session.user, '', true);
 
 /**
  * Sets the login of another user, or none, and clears all that the last one saw, in every tab.

@@ -93,6 +93,29 @@ test('logout clears every tab of that user, and no other', () => withPage(cluste
   await assertCleared(restored);
 }, { expectedErrors }));
 
+test('expired login can be logged out, also if it has no name', () => withPage(cluster, '#/keys/private/plan', async (page) => {
+  for (const hasName of [true, false]) {
+    await logIn(page, ...ROOT);
+    await go(page, '#/keys/private/plan');
+    await waitForText(page, 'classified');
+
+    // A simple token or the cluster secret does not name its user.
+    await page.evaluate(async (user) => {
+      (await import('/console/session.js')).setLogin(user, 'expired');
+      sessionStorage.undo = JSON.stringify({ user, rows: ['classified'] });
+    }, hasName ? 'root' : '');
+    await page.keyboard.press('r');
+    await waitForText(page, 'Username');
+    await press(page, 'Cancel');
+    await waitForNoText(page, 'Username');
+    assert.match(await textOf(page, '#tools'), /Log in\s+Log out/);
+
+    await page.locator('[title^="Log out"]').click();
+    await assertCleared(page);
+    await waitForNoText(page, 'Log out');
+  }
+}, { expectedErrors }));
+
 test('another user gets a cleared screen, and does not finish the form', () => withPage(cluster, '#/keys/private/plan', async (page) => {
   await openAsRoot(page);
   await saveOutdated(page, 'public/abandoned');
