@@ -264,8 +264,8 @@ function differenceItem(change, { from, to }) {
   const ontoggle = ({ target }) => {
     if (target.children.length > 1) return;
     const historyLink = h('a', { href: link('history', name) }, t('screen.history'));
-    const before = [[sideTitle(from), historyLink], valueBytes(change.before)];
-    target.append(compare(before, [sideTitle(to), valueBytes(change.after)]));
+    const before = [[sideTitle(from), historyLink], valueBytes(change.before), change.before?.lease];
+    target.append(compare(before, [sideTitle(to), valueBytes(change.after), change.after?.lease]));
   };
 
   const summary = h(

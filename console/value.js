@@ -18,6 +18,9 @@ addTexts('value.', {
   versions: ['Versions', '版本'],
   same: ['{n} unchanged lines', '{n} 行相同'],
   equal: ['Both versions are the same.', '两个版本相同。'],
+  equalValues: ['Both values are the same.', '两个值相同。'],
+  leased: ['Lease {lease}', '租约 {lease}'],
+  unleased: ['No lease', '没有租约'],
   exact: ['Compare without formatting', '不经格式化直接对比'],
   saved: ['Saved', '已保存'],
   show: ['Show value', '显示值'],
@@ -335,12 +338,18 @@ function changesOf(old, now, format) {
 // Renders the title of a diff's side. It is marked like its lines, because a phone shows the sides below each other.
 export const sideTitle = (label) => h('strong.side', label);
 
-// Renders a side-by-side diff of two titled values. A null value is an absent key.
-export function compare([oldTitle, old], [nowTitle, now]) {
+const leaseLine = (tag, lease) => h(tag, t(lease ? 'value.leased' : 'value.unleased', { lease }));
+
+// Renders a side-by-side diff of two titled values, and of their leases. A null value is an absent key.
+export function compare([oldTitle, old, oldLease], [nowTitle, now, nowLease]) {
+  const leases =
+    oldLease !== nowLease
+    && h('div.pair', h('pre', old && leaseLine('del', oldLease)), h('pre', now && leaseLine('ins', nowLease)));
+
   const formats = new Set([old, now].filter(Boolean).map(detectFormat));
   const plain = formats.has('binary') || formats.has('Kubernetes') ? 'binary' : 'text';
   const [format] = formats.size === 1 ? formats : [plain];
-  const exactChanges = () => changesOf(old, now, plain) ?? h('p', t('value.equal'));
+  const exactChanges = () => changesOf(old, now, plain) ?? h('p', t(leases ? 'value.equalValues' : 'value.equal'));
 
   // Pretty-printing can hide differences, such as whitespace, so the exact ones are offered too.
   const pretty = format !== plain && changesOf(old, now, format);
@@ -351,6 +360,7 @@ export function compare([oldTitle, old], [nowTitle, now]) {
   return h(
     'div.diff',
     h('div.pair', h('div', oldTitle), h('div', nowTitle)),
+    leases,
     rows,
     pretty && old && now && h('p', h('label', checkbox, ' ', t('value.exact'))),
   );

@@ -40,7 +40,7 @@ addTexts('exists.', {
  * @param {Lease} lease
  * @returns {Promise<LeaseChoice>}
  */
-export async function leaseToRecreate(lease) {
+async function leaseToRecreate(lease) {
   if (!lease) return { lease };
   const isExpired = (await get(`/v1/leases/${lease}`)).error?.code === 'lease_not_found';
   return isExpired ? { lease: null, warning: t('conflict.ended') } : { lease, warning: t('conflict.leased') };
@@ -52,7 +52,7 @@ export async function leaseToRecreate(lease) {
  * @param {Expected} current
  * @returns {Promise<LeaseChoice>}
  */
-async function leaseToOverwrite(expected, { revision, lease }) {
+export async function leaseToOverwrite(expected, { revision, lease }) {
   if (!revision) return leaseToRecreate(expected.lease);
   if (String(lease ?? '') === String(expected.lease ?? '')) return { lease };
   return { lease, warning: lease ? t('conflict.attached', { lease }) : t('conflict.detached') };

@@ -6,7 +6,7 @@ import {
 } from '../dom.js';
 import { overview } from '../undo.js';
 import { compare, detectFormat, exportButtons, keyRequest, sideTitle, valueBytes, valueView } from '../value.js';
-import { leaseToRecreate, put } from '../write.js';
+import { leaseToOverwrite, put } from '../write.js';
 import { addTexts, explain, t } from '../i18n.js';
 
 addTexts('history.', {
@@ -150,7 +150,7 @@ export function show(route, { root, title, signal, keys }) {
     renderDiff();
   }
 
-  // Returns one side of the diff: its title with its buttons, and its value.
+  // Returns one side of the diff: its title with its buttons, its value and its lease.
   function sideOf(version, canRestore) {
     if (!version) return [sideTitle(t('history.nothing')), null];
 
@@ -163,7 +163,7 @@ export function show(route, { root, title, signal, keys }) {
       exportButtons(key, bytes),
     ];
     const group = actions && h('div.actions', { role: 'group', 'aria-label': t('revision', version) }, actions);
-    return [[sideTitle(titleOf(version)), group], bytes];
+    return [[sideTitle(titleOf(version)), group], bytes, version.lease];
   }
 
   function renderDiff() {
@@ -178,17 +178,14 @@ export function show(route, { root, title, signal, keys }) {
 
   // Writes the value of `version`, unless the key has changed since `newest`.
   async function restore(key, version, bytes, newest) {
-    let expected = newest;
+    const revision = newest.type === 'delete' ? 0 : newest.revision;
 
-    // A deleted key that had a lease may be a lock, so recreating it needs confirmation.
-    if (newest.type === 'delete') {
-      const { lease, warning } = await leaseToRecreate(version.lease);
-      const label = t('history.undo', version);
-      if (warning && !(await confirmDialog(label, warning, t('history.restore'), 'bad'))) return null;
-      expected = { revision: 0, lease };
-    }
+    // Ask first if the key may be a released lock, or will not have the lease that the diff shows.
+    const { lease, warning } = await leaseToOverwrite(version, { revision, lease: newest.lease });
+    const label = t('history.undo', version);
+    if (warning && !(await confirmDialog(label, warning, t('history.restore'), 'bad'))) return null;
 
-    const { winner, errorText } = await put(key, bytes, expected);
+    const { winner, errorText } = await put(key, bytes, { revision, lease });
     if (winner === 'yours') toast(t('value.saved'), 'ok');
     if (winner && key === name) await load();
     return errorText;

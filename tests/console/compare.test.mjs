@@ -59,6 +59,24 @@ test('undo button names its revision, prefix and options, and is withdrawn when 
   assert.deepEqual([await cluster.get('s/a/1'), await cluster.get('s/b/1')], ['old', 'bad']);
 });
 
+test('diff shows a change of lease, and Restore says that the lease stays', async () => {
+  const from = await put('leased/a', 'same');
+  const lease = await cluster.lease(3_600);
+  await cluster.put('leased/a', 'same', `?lease=${lease}`);
+  const change = new RegExp(`No lease\\s+Lease ${lease}\\s+Both values are the same`);
+
+  await withPage(cluster, `#/history?prefix=leased/&from=${from}`, async (page) => {
+    await page.locator('.differences summary').click();
+    await waitForText(page, change);
+
+    await go(page, '#/history/leased/a');
+    await waitForText(page, 'Compare with', change);
+    await allowWriting(page);
+    await press(page, `Restore revision ${from}`);
+    await waitForText(page, `The key now has lease ${lease}. It keeps that lease`);
+  });
+});
+
 test('time of day that is still to come means yesterday', () => withPage(cluster, '#/history', async (page) => {
   const later = await page.evaluate(() => new Date(Date.now() + 5 * 60_000).toTimeString().slice(0, 5));
   await compareAt(page, { prefix: 's/', from: later });
