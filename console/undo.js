@@ -82,6 +82,12 @@ addTexts('undo.', {
   run: ['To undo this, run:', '若要撤销，请运行：'],
 });
 
+// An undo outlasts the view that started it, so its end refreshes whichever view is shown by then.
+const undoEvents = new EventTarget();
+const announceEnd = () => {
+  undoEvents.dispatchEvent(new Event('end'));
+};
+
 const compareLink = (prefix, query) => link('history', '', `prefix=${prefix}&${new URLSearchParams(query)}`);
 const counted = (key, n) => t(key, { n, count: count(n) });
 const errorLine = (label) => h('p.error', { role: 'alert' }, label);
@@ -231,19 +237,19 @@ async function undo(label, changes, plan, range) {
 }
 
 // Renders the panel that resumes or discards the stored plan.
-function unfinished(plan, refresh) {
+function unfinished(plan) {
   async function discard() {
     if (isWriting()) return t('undo.busy');
     if (!(await confirmDialog(t('undo.discard'), t('undo.forget'), t('undo.discard'), 'bad'))) return null;
     storePlan(null);
-    return refresh();
+    return announceEnd();
   }
 
   async function resume() {
     if (isWriting()) return t('undo.busy');
     const rest = storedPlan();
     if (rest) await report(rest, write(rest), session.signal);
-    return refresh();
+    return announceEnd();
   }
 
   return panel(
@@ -329,7 +335,7 @@ async function resolveInterval(params, signal) {
 }
 
 // Shows the comparison that `params` describe. `compareForm` has them too, until the user edits it.
-async function showComparison(box, compareForm, params, signal, refresh) {
+async function showComparison(box, compareForm, params, signal) {
   const { prefix } = params;
   const { from, to, newest, isEarly } = await resolveInterval(params, signal);
   const [first, last, ranges] = await Promise.all([
@@ -350,7 +356,7 @@ async function showComparison(box, compareForm, params, signal, refresh) {
   const label = undoLabel(params, from, pending.length);
 
   async function confirmAndUndo() {
-    if (await undo(label, pending, plan, range)) refresh();
+    if (await undo(label, pending, plan, range)) announceEnd();
   }
 
   function actionView() {
@@ -423,17 +429,14 @@ export function overview({ query, prefix = '' }, signal, refresh) {
   const params = { prefix, from: query.get('from') ?? '', to: query.get('to') ?? '' };
   for (const name in OPTIONS) params[name] = query.has(name);
 
-  // An undo may end after the user has navigated elsewhere.
-  const refreshIfShown = () => {
-    if (!signal.aborted) refresh();
-  };
+  undoEvents.addEventListener('end', refresh, { signal });
 
   const box = h('div', h('p.panel', t('loading')));
   const compareForm = comparisonForm(params, refresh);
-  if (params.from) showErrors(box, signal, showComparison(box, compareForm, params, signal, refreshIfShown));
+  if (params.from) showErrors(box, signal, showComparison(box, compareForm, params, signal));
   else showErrors(box, signal, showDeletions(box, signal));
 
   const plan = storedPlan();
   const panels = params.from ? [compareForm, box] : [h('div.deletions', box), compareForm];
-  return plan ? [h('div.compare', unfinished(plan, refreshIfShown)), ...panels] : panels;
+  return plan ? [h('div.compare', unfinished(plan)), ...panels] : panels;
 }

@@ -163,6 +163,25 @@ test('undo that is cut off after its write says so, and counts that write when i
   });
 });
 
+test('undo that outlasts a refresh of its screen updates the new one', async () => {
+  const from = await mistake('fresh/', 'a');
+  await withPage(cluster, `#/history?prefix=fresh/&from=${from}`, async (page) => {
+    await allowWriting(page);
+    await waitForText(page, 'Undo 1 change');
+    await page.evaluate(async () => {
+      const { updateSession } = await import('/console/session.js');
+      const send = window.fetch;
+      window.fetch = (url, options) => {
+        if (options.headers['Idempotency-Key']) updateSession('fresh');
+        return send(url, options);
+      };
+    });
+    await undo(page);
+    await waitForText(page, '1 change was undone.');
+    await waitForNoText(page, 'Unfinished undo', 'Undo 1 change');
+  });
+});
+
 test('key with 20,000 changes is compared and undone', async () => {
   await put('busy/counter', 'old');
   const from = await mistake('busy/', 'quiet');
