@@ -2,6 +2,7 @@
 
 import { get, liveOrigins, session } from './api.js';
 import { addTexts, t } from './i18n.js';
+import { isDown } from './nodes.js';
 import { unwrap } from './undo_plan.js';
 
 // Times are in milliseconds. The browser's clock may be this far behind those of the nodes.
@@ -71,9 +72,11 @@ function parseTime(text, isEnd) {
  * @param {AbortSignal} signal
  */
 async function lookUp(at, signal) {
-  const origins = liveOrigins();
-  const own = origins.indexOf(session.at);
-  const responses = await Promise.all(origins.map((node) => get(`/v1/revision?at=${at}`, { at: node, signal })));
+  // A node that is down is asked too, so that it counts again once it responds, but is not waited for.
+  const requests = liveOrigins().map((node) => ({ node, reply: get(`/v1/revision?at=${at}`, { at: node, signal }) }));
+  const awaited = requests.filter(({ node }) => node === session.at || !isDown(node));
+  const own = awaited.findIndex(({ node }) => node === session.at);
+  const responses = await Promise.all(awaited.map(({ reply }) => reply));
   await unwrap(responses.find(({ ok }) => ok) ?? responses[0]);
 
   const revisions = responses.map(({ data }) => data?.revision ?? 0);
