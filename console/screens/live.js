@@ -217,7 +217,8 @@ export function show(route, { root, title, signal, keys }) {
         changes.last = data.revision;
 
         if (event === 'created') {
-          const { data: status } = await get('/v1/status', { signal: stopped });
+          // This read is not repeated, so with a signal its failure would leave a working watch marked as stale.
+          const { data: status } = await get('/v1/status', { quiet: true });
           if (stopped.aborted) return;
           state = ['ok', t('live.follows', { id: status?.node_id ?? session.node })];
           allowedRanges = null;

@@ -68,6 +68,17 @@ test('Back returns to the list and the filter of Live, with the changes made mea
   assert.deepEqual(await listed(page), ['back/2', 'back/1', 'back/0']);
 }));
 
+test('Live is not stale if only its request for the status has failed', () => withPage(cluster, '#/keys', async (page) => {
+  await page.evaluate(() => {
+    const send = window.fetch;
+    const failure = () => Response.json({ error: { code: 'overloaded', message: 'busy' } }, { status: 429 });
+    window.fetch = async (url, options) => (url.endsWith('/v1/status') ? failure() : send(url, options));
+  });
+  await go(page, '#/live/fine/');
+  await waitForText(page, 'Live from node');
+  assert.doesNotMatch(await page.title(), /Stale/);
+}));
+
 test('filter of Live covers whole values', () => withPage(cluster, '#/live/long/', async (page) => {
   await waitForText(page, 'Live from node');
   await cluster.put('long/text', `${'x'.repeat(1_000_000)} Needle`);
