@@ -163,6 +163,8 @@ addTexts('error.', {
   canceled: ['The request was canceled', '请求已取消'],
   unconfirmed: ['Invalid username or password (checked against local data, because there is no quorum)', '用户名或密码错误（未达到法定人数，仅依据本地数据校验）'],
   permission_denied: ['You do not have permission to do this', '该用户没有此权限'],
+  compacted: ['', '该修订号已被压缩，无法再读取'],
+  future_revision: ['', '该修订号晚于当前修订号'],
   unavailable: ['', '没有领导者或未达到法定人数'],
   overloaded: ['', '节点负载过高，请稍后重试'],
 });
