@@ -47,8 +47,11 @@ export function preview(item) {
   return text + (whole.length > text.length ? '…' : '');
 }
 
-/** @param {WatchEvent} event */
-function kindOf({ type, version }) {
+/**
+ * Returns what a watch event or a version did to its key.
+ * @param {{ type: string, version?: number }} change
+ */
+export function kindOf({ type, version }) {
   if (type === 'delete') return 'deleted';
   return version === 1 ? 'created' : 'changed';
 }

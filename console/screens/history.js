@@ -1,6 +1,7 @@
 // History screen: a diff of two versions of a key, with compare-and-swap restore. Without a key, see `undo.js`.
 
 import { displayKey, parseName, session, sessionEvents } from '../api.js';
+import { kindOf } from '../change_list.js';
 import {
   actionButton, authorOf, button, confirmDialog, dialog, field, h, header, input, link, time, toast, update,
 } from '../dom.js';
@@ -18,11 +19,6 @@ addTexts('history.', {
   undo: ['Restore revision {revision}', '恢复修订号 {revision}'],
   restore: ['Restore', '恢复'],
 });
-
-function kindOf({ type, version }) {
-  if (type === 'delete') return 'deleted';
-  return version === 1 ? 'created' : 'changed';
-}
 
 function titleOf(version) {
   const { revision, time_ms: ms, author } = version;
