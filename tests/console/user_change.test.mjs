@@ -110,6 +110,10 @@ test('expired login can be logged out, also if it has no name', () => withPage(c
     await waitForNoText(page, 'Username');
     assert.match(await textOf(page, '#tools'), /Log in\s+Log out/);
 
+    await page.setViewport({ width: 375, height: 800 });
+    assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 375, 'both items fit a phone');
+    await page.setViewport({ width: 1280, height: 800 });
+
     await page.locator('[title^="Log out"]').click();
     await assertCleared(page);
     await waitForNoText(page, 'Log out');
