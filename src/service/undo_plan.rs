@@ -161,15 +161,17 @@ impl UndoPlanner<'_> {
             let window = covered(&listed, &after);
             let (after, before) = (self.reader(after, &window), self.reader(before, &window));
             let mut comparison = Comparison::open(after, before, false).await?;
-            comparison.compares_leases = true;
+            comparison.reports_rewrites = true;
             comparison.batch_keys = 1;
 
             while let Some(mistake) = comparison.next().await?.and_then(|mut batch| batch.pop()) {
-                let Some(change) = self.plan_key(mistake).await? else { continue };
-                let remaining = rest.after(&change.key);
-                let fits = memory.take_bytes(change.bytes());
-                page.bytes += change.bytes();
-                page.changes.push(change);
+                let remaining = rest.after(&mistake.key);
+                let mut fits = true;
+                if let Some(change) = self.plan_key(mistake).await? {
+                    fits = memory.take_bytes(change.bytes());
+                    page.bytes += change.bytes();
+                    page.changes.push(change);
+                }
 
                 let is_full = page.changes.len() >= self.query.limit || page.bytes >= self.query.max_bytes;
                 if !fits || is_full || self.work.get() >= MAX_WORK {
@@ -186,8 +188,8 @@ impl UndoPlanner<'_> {
         }
     }
 
-    /// Decides on a key, given the difference from after the `mistake` to before it. Returns `None` if they differ
-    /// only by a lease that has expired.
+    /// Decides on a key, given the difference from after the `mistake` to before it. Returns `None` if they are
+    /// equal, or differ only by a lease that has expired.
     async fn plan_key(&self, mistake: Difference) -> Result<Option<UndoChange>, ReadError> {
         let lease_expired = mistake.past_lease().is_some_and(|lease| !(self.is_lease_alive)(lease));
         if !mistake.is_revertible(lease_expired) {

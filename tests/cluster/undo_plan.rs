@@ -156,6 +156,23 @@ async fn undo_plan_finds_each_change_once_across_windows_and_pages() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn undo_plan_ends_a_page_among_keys_that_were_rewritten_unchanged() {
+    let cluster = Builder::new().bootstrap(1).await;
+    let large = "x".repeat(1 << 20);
+    let write_all = async |last: &str| {
+        for number in 0..110 {
+            cluster.put(1, &format!("k/{number:03}"), &large).await.ok();
+        }
+        batch(&cluster, [put("last", last)]).await
+    };
+    let since = write_all("old").await;
+    write_all("new").await;
+
+    let (changes, pages) = plan(&cluster, &format!("since={since}")).await;
+    assert_eq!((sorted_keys(&changes), pages), (vec!["last"], 2));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn undo_plan_rejects_revisions_that_it_cannot_compare() {
     let cluster = Builder::new().bootstrap(1).await;
     let addr = cluster.addr(1);

@@ -94,6 +94,8 @@ pub struct Comparison<R> {
     keys_only: bool,
     /// Also reports keys with the same value but a different lease.
     pub compares_leases: bool,
+    /// Also reports keys that were rewritten without a change, so that each call reads at most one batch of values.
+    pub reports_rewrites: bool,
     /// Number of keys whose values are fetched and held per batch.
     pub batch_keys: usize,
 }
@@ -140,6 +142,7 @@ impl<R: StateReader> Comparison<R> {
             candidates: VecDeque::new(),
             keys_only,
             compares_leases: false,
+            reports_rewrites: false,
             batch_keys: BATCH_KEYS,
         })
     }
@@ -154,7 +157,8 @@ impl<R: StateReader> Comparison<R> {
             if !self.keys_only {
                 self.from.read_values(found.iter_mut().filter_map(|one| one.from.as_mut())).await?;
                 self.to.read_values(found.iter_mut().filter_map(|one| one.to.as_mut())).await?;
-                found.retain(|one| !self.is_same(one.from.as_ref(), one.to.as_ref()));
+                found
+                    .retain(|one| self.reports_rewrites || !self.is_same(one.from.as_ref(), one.to.as_ref()));
             }
             if !found.is_empty() {
                 return Ok(Some(found));
