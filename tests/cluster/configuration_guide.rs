@@ -32,7 +32,7 @@ async fn guide_syncs_promotes_rolls_back_and_moves_in_from_consul() {
     operator.follow("roll-back", &mut cluster, 1).await;
     assert!(operator.ok("kvorum get prod/billing/db.yaml", &cluster).await.contains("pool: 10"));
 
-    let export = r#"[{"key":"app/a","flags":0,"value":"NTQzMg=="},{"key":"app/b","flags":0,"value":""}]"#;
+    let export = r#"[{"key":"app/","flags":0,"value":""},{"key":"app/a","flags":0,"value":"NTQzMg=="},{"key":"app/b","flags":0,"value":""}]"#;
     script(&operator, "bin/consul", &format!("echo '{export}'"), &cluster).await;
     operator.follow("from-consul", &mut cluster, 1).await;
     assert_eq!(operator.ok("kvorum scan app/", &cluster).await, "app/a\t5432\napp/b\t\n");

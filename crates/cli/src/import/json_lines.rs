@@ -21,7 +21,8 @@ const MAX_TTL: u64 = 9_000_000_000;
 pub(super) const CONVERSIONS: &str = r#"convert the input, and import the result:
   from Consul:       consul kv export | jq -c '.[] | {key, value_base64: .value}'
   from etcd:         etcdctl get '' --prefix -w json | jq -c '.kvs[]? | select(.lease | not) | {key_base64: .key, value_base64: (.value // "")}'
-  without Base64:    jq -c 'select(.lease | not) | {key, key_base64, value, value_base64, ttl}' FILE"#;
+  without Base64:    jq -c 'select(.lease | not) | {key, key_base64, value, value_base64, ttl}' FILE
+`kvorum apply FILE` reads Consul's export as it is, and skips its locks"#;
 
 /// Lines of a file, or of standard input.
 pub(crate) struct LineSource<'a> {

@@ -136,7 +136,7 @@ impl Source {
             let what =
                 format!("the key \"{}\", which is not under \"{}\"", escape(key), escape(&self.prefix));
             return Err(invalid(what).hint(
-                "an export has whole keys; to move them, use --from-prefix, or `kvorum export --dir` and apply that",
+                "an export has whole keys; to move them, apply it without PREFIX, and then copy them with --from-prefix",
             ));
         }
         if self.values.contains_key(key) || self.leased.contains_key(key) {
