@@ -3,6 +3,9 @@
 //!
 //! A probe is a pre-vote request that names no candidate. It changes no term, and a voter that may not vote rejects it.
 //! A voter that is ahead of this node takes it as a reason to campaign, as soon as its lease allows.
+//!
+//! By default the poll ends 2.2 s after the start, so a voter that is ahead but cannot lead delays the first election
+//! by only about a second (I14).
 
 use std::pin::pin;
 use std::time::Duration;

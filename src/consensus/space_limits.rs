@@ -8,6 +8,10 @@
 //! A large deletion must fit on the fullest voter. Locks depend on lease expiry and on small deletions, which a minority
 //! must not hold up (I14), so those need to fit only on the running quorum that has the most room. The exception
 //! is a voter that has raised `LowDisk`: if its disk filled, nothing could be freed there.
+//!
+//! The state holds the total of the estimates for all deleted and rewritten bytes. Every second, a voter reports how
+//! far that total may grow: by half of its free space beyond half of its reserve, or by a small amount. Concurrent
+//! commands thus share one limit.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,6 +3,9 @@
 //! The running clock may lead the replicated one only by the grace period, so it stands still whenever a tick takes longer
 //! than that allows. A tick can therefore announce a longer one. Its size decides only how closely leases keep time:
 //! none expires early, whatever it is.
+//!
+//! The extra grace period is twice the shorter latency of the last two ticks, and at most 2.5 s. It is zero while they
+//! take 50 ms or less, and the lease clock then catches up with the renewal clock.
 
 use std::time::Duration;
 

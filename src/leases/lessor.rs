@@ -10,6 +10,9 @@
 //! An expiry is proposed only after a quorum has confirmed this node's leadership. One command deletes at
 //! most 1,000 keys, or those of one larger lease. A lease with more keys than any command may delete expires
 //! immediately, and later ticks delete them. Deleting keys takes disk space, so expiry slows down while a quorum is short of it.
+//!
+//! A new leader ticks after 10 ms, and then doubles the interval up to 450 ms. With fast commits, even a short term
+//! thus counts for at least a third of its length. The extension takes one command for every 4,096 leases.
 
 use std::future::Future;
 use std::sync::Arc;

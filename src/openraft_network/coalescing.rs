@@ -6,6 +6,9 @@
 //! Nothing is deferred for a follower that has watchers, or serves linearizable reads.
 //!
 //! To Raft this is only network delay. Openraft's `NetStreamAppend` allows a transport to merge requests.
+//!
+//! A follower that creates its first watcher without a start revision, or is asked to read or hash a revision that it
+//! lacks, asks for a read index, and waits up to 10 ms to apply it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -5,6 +5,10 @@
 //! their responses then slow down to its speed, while a follower that is not needed slows nobody (I14).
 //!
 //! To Raft this is only network delay. Heartbeats, votes and leadership checks are single requests, and are never held.
+//!
+//! The *apply lag* is the time for which the oldest unapplied entry has been committed. A voter holds each response for
+//! the part of that lag that it does not tolerate. It holds nothing where fewer writes would not help: while apply
+//! stands still, or while writes arrive less than half as fast as it applies them, as after a bulk load or a restart.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

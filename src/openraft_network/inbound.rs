@@ -3,6 +3,11 @@
 //! The headers are checked first: a message from a non-member, or for another node or cluster, is rejected
 //! unread. A node without a cluster accepts no Raft messages until it is admitted to one (`vote_guard.rs`).
 //! The HTTP layer only extracts headers and bodies.
+//!
+//! A node neither requests nor grants a pre-vote until it has run (`pause_detector.rs`) for the length of the leader's
+//! lease without hearing from the leader, or, as the leader, from a quorum. A leader that refuses connections is
+//! exempt. After saving a vote, a node also rejects pre-votes for twice as long as the fsync took, up to 3 s, so that
+//! an election on slow disks can finish.
 
 use std::collections::VecDeque;
 use std::pin::pin;

@@ -3,6 +3,10 @@
 //! The other gets the entries of up to 5 ms in one append, and so needs one fsync for them. The term is from Moraru,
 //! Andersen and Kaminsky, "There Is More Consensus in Egalitarian Parliaments" (2013). Raft counts acknowledgements as
 //! always, so a wrong choice here can only delay a write by those 5 ms.
+//!
+//! Entries are deferred only under the load at which commits are (`coalescing.rs`), and only for a follower that has no
+//! watchers, serves no linearizable reads and waits for no forwarded write. Both followers must be near and about
+//! equally fast, and no membership change may be in progress.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -6,6 +6,9 @@
 //!
 //! This is only a cache. Nothing is installed from here (I6), and any of it may be deleted at any time: at worst, a transfer
 //! fails and is retried.
+//!
+//! The files are deleted when a transfer completes, after 30 minutes without use, and at once if less than 1.5 times
+//! the disk reserve is free or the other files do not fit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;

@@ -3,6 +3,9 @@
 //! A listing shows a lost segment, but only a read shows most corrupt objects. Whoever reads one leaves a [`Finding`] in the
 //! archive, so that every node, and the catalog, knows of it from then on. Restores ignore findings, and verify
 //! everything themselves.
+//!
+//! A test restore that reads the object successfully removes the finding, and checks the log for gaps only after the
+//! last finding. Retention deletes findings with their objects.
 
 use std::collections::BTreeMap;
 use std::iter;

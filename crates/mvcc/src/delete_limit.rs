@@ -5,6 +5,10 @@
 //!
 //! Memory is needed for the keys that [no range tombstone covers](crate::write::large_deletes). Those are at most the
 //! first [`GROUP_KEYS`] of each *group*: the keys of one lease in a deleted range, or adjacent keys of a revoked lease.
+//!
+//! A command may use 64 MiB for them. With *n* the longest key of its group, each counts as 2*n* + 100 bytes in a
+//! deleted range, and otherwise as 6*n* + 400. Puts *rewrite* the values that they keep, twice what a replaced value
+//! under 1 KiB shrinks by, and three to seven copies of each key. That takes twice as much from the same limit.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

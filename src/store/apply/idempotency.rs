@@ -8,6 +8,14 @@
 //! holds an index above every stamp that it was used with, and the *horizon* is the highest such index of any
 //! evicted key. An unknown key whose stamp is at or above the horizon has therefore not been used since the
 //! stamp was issued. With a lower stamp it may have been, and the write is rejected.
+//!
+//! So is a write whose stamp is not below its own index. A replay whose stamp is at or above the recorded index records
+//! its own index and renews the key, so that it cannot push the horizon past other clients' recent stamps.
+//!
+//! A command with a key first advances the clock to its proposal time. The leader computes that time as the clock it
+//! inherited plus elapsed monotonic time, or writes zero until it knows the former. A key is retained until the clock
+//! passes its expiry. Beyond 1,048,576 keys, the one that expires first is evicted. Each command removes at most 8
+//! expired keys.
 
 use bytes::{BufMut, Bytes};
 use kvorum_core::auth::Principal;

@@ -9,6 +9,8 @@
 //!
 //! Only the symlink makes a directory the node's. One that has lost it is never adopted, because etcd or another node
 //! may have served since, and never deleted, because it may be the last copy.
+//!
+//! Nothing moves across a mount point, or while `ETCD_DAEMON_USER` is set. 0.1.0 follows the symlink too.
 
 use std::fs;
 use std::io;

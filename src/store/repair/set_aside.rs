@@ -6,6 +6,11 @@
 //! have a quorum without this node (`integrity/safe_to_wipe.rs`). The node is then a member that has lost its
 //! log: a leader readmits it and sends it all data, and until then it neither votes nor campaigns
 //! (`openraft_network/vote_guard.rs`). Every step is idempotent, so a crash only delays the repair.
+//!
+//! The choice is made once the corruption is confirmed, by reading the whole log and all snapshots. The state can be
+//! rebuilt if the log continues from a snapshot or is complete. Everything is replaced only once all other voters are
+//! up to date. The old data moves to `corrupt/` if twice its size is free beyond the disk reserve and its directory is
+//! no mount point or symlink. Otherwise it is deleted.
 
 use std::fs;
 use std::io;
