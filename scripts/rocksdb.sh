@@ -7,6 +7,9 @@
 # The sources come from the `librocksdb-sys` crate, which compiles its 343 files one by one and spends most of that
 # time on the same headers. This script does a unity build instead, omits unused sources, and leaves cold ones
 # unoptimized. The crate links the prebuilt library in ROCKSDB_LIB_DIR, which `use_libraries` in lib.sh sets.
+#
+# The conda-forge build of 11.8.1 is no alternative: it targets baseline x86-64, and so computes the CRC-32C of every
+# WAL and MANIFEST record in software. It also needs a newer C++ library than Debian 12 has.
 set -euo pipefail
 
 # shellcheck source=scripts/lib.sh
