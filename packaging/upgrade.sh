@@ -1,7 +1,20 @@
 #!/usr/bin/env bash
 # Tests a rolling upgrade, as described in docs/how-to/operations.md. Three nodes with authentication and an archive
 # are upgraded one by one, one is rolled back and upgraded again, and the upgrade is finalized. Meanwhile, clients
-# write, watch and hold a lock. docs/design/testing.md lists the checks, which are in tests/upgrade/.
+# write, watch and hold a lock. The checks are in tests/upgrade/:
+#
+# - Each write of either release's CLI is applied exactly once, and the nodes' hashes agree.
+# - Both CLIs and etcdctl deliver every event once, in order.
+# - Each replaced node catches up by snapshot, and keeps the author and time of a write from before the upgrade.
+# - The old CLI keeps its lock's key, lease and revision. The new CLI waits until it is released.
+# - Under a leader of either release, a lease expires on all nodes, and the archive continues without a gap.
+# - The feature level rises only on `kvorum upgrade finalize`, which fails while a node is old. The old release then
+#   refuses to start, and leaves its data usable.
+# - The new release restores keys and users from before, during and after the upgrade, by revision and by time. The old
+#   one restores the archive and a backup file up to the finalization, and refuses later ones.
+# - Each release's everyday commands work with the nodes of the other. So do its console's screens, without writes.
+#
+# If both releases have the same feature level, the checks that need two levels are omitted.
 #
 #   packaging/upgrade.sh OLD NEW [--keep]
 #

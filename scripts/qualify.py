@@ -6,6 +6,13 @@
 
 The table in docs/releases/VERSION-tests.md is the only state, so a run can continue on another machine. The output
 of each part goes to target/release-tests.
+
+A part that runs again keeps its earlier seed. Parts that are named after BINARY run alone, even if they have passed.
+The exit code is 0 once every part has passed or was skipped, and the record gives the reason for each skip. A failure
+stands if the next run skips the part, or the test that failed.
+
+A release binary from other sources is rejected, because the build writes their hash into it. The results of any other
+binary are marked as unverified, and do not count for a release.
 """
 
 import dataclasses

@@ -1,5 +1,8 @@
 //! Blocks local reads and watches on a node that is empty or catching up after losing its data, and local reads
 //! on one that may not have applied again what it had before a crash.
+//!
+//! After a restart, local reads wait until the node has applied or truncated the end of its log, or, without a leader,
+//! until an election is overdue: by default, four seconds after its start.
 
 use std::time::Duration;
 

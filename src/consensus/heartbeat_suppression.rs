@@ -10,6 +10,8 @@
 //! Openraft's `quorum_loss_probe_interval` is similar, but counts a new leader's lease from before it and its
 //! followers save its vote. If those two fsyncs outlast the lease, it silences every leader as soon as it is elected.
 //! See `testing/upstream/openraft-quorum-loss-probe-silences-a-new-leader.sh`.
+//!
+//! By default, the silence begins after two seconds without a quorum. It covers retransmissions too.
 
 use std::time::Duration;
 

@@ -1,4 +1,16 @@
 //! A node's state, which one function derives from the facts. Every report of readiness uses it.
+//!
+//! The reports differ deliberately:
+//!
+//! - `/ready`, gRPC health of a named service and systemd's status confirm the state with a new probe and a
+//!   linearizable read, because scripts act on the response at once.
+//! - `kvorum status`, the console and the metrics use the latest probe, because they must respond without a quorum.
+//! - As in etcd, its `/health` is like `/ready` but also fails while an alarm is active, and `/readyz` also fails on
+//!   `CORRUPT`, and on a learner that is not to vote.
+//! - `/health` on the HTTP port, `/livez`, `/health?serializable=true` and gRPC health of the unnamed service ignore
+//!   the state, because a supervisor must not kill nodes that have no leader.
+//! - systemd's start notification comes after 30 s at the latest, and at once before `kvorum init`, because an operator
+//!   may start one node at a time.
 
 use std::sync::atomic::Ordering;
 

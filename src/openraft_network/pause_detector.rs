@@ -6,6 +6,9 @@
 //! time out.
 //!
 //! Use it only to decide when to give up. Whatever protects safety must count all elapsed time.
+//!
+//! Pre-votes, heartbeat suppression and the readiness probe count only this running time. Openraft's leader lease and
+//! request deadlines count all elapsed time.
 
 use std::collections::VecDeque;
 use std::ops::Range;

@@ -2,6 +2,10 @@
 # Tests the Helm chart. Lints it, and compares the plain manifest with it. Then scenario.py installs, upgrades and
 # scales it on a real kube-apiserver and controller manager. There is no kubelet: kubelet.py runs the pods' commands.
 #
+# After each step, every member must have the data, and a restart must have stopped only one member at a time. The test
+# stands in for cert-manager and the Prometheus Operator: it issues the requested certificate, and scrapes a pod with
+# the ServiceMonitor's settings.
+#
 #   tests/helm/run.sh BINARY
 #
 # HELM_TOOLS names a directory with helm, kubectl, kube-apiserver and kube-controller-manager. By default, micromamba

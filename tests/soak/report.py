@@ -1,4 +1,7 @@
-"""Turns a soak test's DIR/samples.csv into soak.svg and summary.md, and judges node 1's growth."""
+"""Turns a soak test's DIR/samples.csv into soak.svg and summary.md, and judges node 1's growth.
+
+Latency is never judged, and neither is the archive, which grows because its retention is at least a day.
+"""
 
 import csv, math, re, statistics, sys  # noqa: E401
 from pathlib import Path

@@ -1,4 +1,15 @@
-"""Drives the soak test: three nodes, an open-loop load, faults, checks and samples. Start it with run.sh."""
+"""Drives the soak test: three nodes, an open-loop load, faults, checks and samples. Start it with run.sh.
+
+The load resembles kube-apiserver's: compare-and-swap transactions on objects of 1 to 10 KB, node leases and expiring
+events, with reads, paginated lists, watches, short-lived connections and a compaction every five minutes. The live data
+stays the same size. The leader archives to a directory, with a base backup after each GiB of log or more.
+
+One of FAULTS occurs every three minutes. Restarts hide leaks, so node 1 is only paused, and changes its role. The block
+cache has only 32 MiB, so that it fills during the warm-up. In a run of less than 30 minutes, the intervals shrink.
+
+Watchers must see every revision in order, and no node may exit or repair itself. At the end, the hashes must be equal,
+and every node, every watcher's cache and a restore from the archive must match a model of the acknowledged writes.
+"""
 
 import argparse, asyncio, collections, contextlib, csv, http.client, itertools, os, random  # noqa: E401
 import shutil, signal, socket, subprocess, sys, tempfile, time, traceback, types, zlib  # noqa: E401

@@ -81,6 +81,9 @@ pub enum Error {
     },
     /// A write was sent, but its outcome is unknown. Read the key, or retry the write with its idempotency
     /// key.
+    ///
+    /// For a write with a key, it means that no node responded in time, or that a response was lost and the retry was
+    /// rejected, for example because of an expired token or an alarm. The write may still execute once.
     #[error("{message}")]
     OutcomeUnknown {
         /// What happened to the request.

@@ -206,6 +206,8 @@ impl Session {
     /// work that the lock protects, and stop that work when it returns.
     ///
     /// It watches the key for as long as it is polled. A watch that fails is retried, and is no loss.
+    /// A user who may no longer read the key therefore keeps the lock, without noticing a deletion, for as long as it
+    /// may renew. The key is watched on a majority of the endpoints, so that a frozen node delays nothing.
     ///
     /// # Cancel safety
     /// The future may be dropped and the method called again, which opens new watches.

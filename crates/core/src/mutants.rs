@@ -3,6 +3,14 @@
 //! Mutants are compiled only into this crate's tests and into builds with the `mutants` feature.
 //! `KVORUM_MUTANT` selects the active one; by default none is active. Release builds must never enable the
 //! feature, and a node with an active mutant logs a warning at startup.
+//!
+//! `./test.sh mutants` verifies that a regular test fails for each. `./torture.sh mutants` must detect them too, except
+//! `late-duplicate`, because its clients send no stamps, and `minority-confirms`, `forget-renewal` and
+//! `early-log-removal`, whose windows are too short.
+//!
+//! `./simulate.sh test` verifies that `short-count`, `ignore-revision`, `early-compaction` and `split-revocation` are
+//! each caught by exactly one checker, and that `defer-late-renewal`, `forget-renewal` and `skip-extension` make a
+//! lease expire early.
 
 use std::sync::OnceLock;
 

@@ -2,6 +2,9 @@
 //!
 //! The intent to vote is replicated state (`store/apply/members.rs`). It survives the loss of the leader, of the
 //! operator's request and of the learner's data directory.
+//!
+//! The state machine ends the intent when it applies the membership entry of a promotion, a removal or a switchover. It
+//! also checks the condition of every change to a member's attributes.
 
 use std::collections::BTreeSet;
 use std::sync::Weak;

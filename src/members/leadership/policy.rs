@@ -1,4 +1,15 @@
 //! Decides which voter may take over from this leader, and which is best. It performs no I/O.
+//!
+//! A successor must respond, be allowed to vote, and not be quarantined. A valid certificate is never exchanged for an
+//! expired one. Depending on the reason, it must also:
+//!
+//! - For an expired certificate: have intact data, and a certificate that is valid for a minute.
+//! - For a slow disk or a blocked port: have intact data, and be connected to a quorum without the leader.
+//! - For a nearly full disk: the same, counting only the voters that have disk space.
+//! - For a switchover: have intact data and disk space, have caught up, and be connected to all.
+//! - For a higher priority: the same, and have no slow disk, for ten seconds.
+//!
+//! `Rank` orders those that qualify.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,8 @@
 //! When recent entries became durable and committed, which tells where a write has spent its time, and how far
 //! apply lags.
+//!
+//! Openraft reports only when a write is applied. These times split that wait into the stages `fsync`, `replication`,
+//! `flow_control` and `apply` (`admission/stages.rs`).
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;

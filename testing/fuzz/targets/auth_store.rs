@@ -1,6 +1,8 @@
 //! Fuzzes the auth store: its encoding, changes to it, and authorization.
 //!
 //! A user's permissions are checked against a slow, simple reference implementation.
+//!
+//! The store must round-trip.
 
 #![no_main]
 

@@ -1,6 +1,8 @@
 //! Fuzzes the backup decoder with arbitrary bytes, and with arbitrary content under valid checksums.
 //!
 //! A restore parses these files before anything else, and joins the file names in them to a directory path.
+//!
+//! File names must be unique and stay in one directory, and results must not depend on chunk boundaries.
 
 #![no_main]
 

@@ -1,4 +1,6 @@
 //! Fuzzes the extraction of names from a certificate, which identify its user.
+//!
+//! Every extracted name must occur in the certificate.
 
 #![no_main]
 

@@ -1,4 +1,6 @@
 //! Fuzzes the encodings of commands, which go into the Raft log, and of their outcomes.
+//!
+//! The binary and JSON forms must round-trip.
 
 #![no_main]
 

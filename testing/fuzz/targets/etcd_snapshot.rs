@@ -1,6 +1,8 @@
 //! Fuzzes the etcd snapshot reader with a valid file that is mutated or truncated.
 //!
 //! These files are untrusted input, and a restore parses them before anything else is checked.
+//!
+//! Reading must yield records or an error.
 
 #![no_main]
 

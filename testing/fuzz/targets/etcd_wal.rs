@@ -1,4 +1,6 @@
 //! Fuzzes the reader of etcd's WAL: with raw files, and with arbitrary records in frames whose checksums are valid.
+//!
+//! A truncated record must count as a change, and preallocated zeros must not.
 
 #![no_main]
 

@@ -1,5 +1,7 @@
 //! Fuzzes a whole JSON gateway request, with a chunked body, against a service that responds with arbitrary
 //! bytes.
+//!
+//! Every request must get a response.
 
 #![no_main]
 

@@ -1,4 +1,6 @@
 //! Fuzzes the `:authority` rewriter, which preprocesses connections to the etcd port for the HTTP/2 library.
+//!
+//! Only an invalid `:authority` may be rewritten.
 
 #![no_main]
 

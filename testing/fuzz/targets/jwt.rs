@@ -1,4 +1,6 @@
 //! Fuzzes JWT verification: a token cannot be forged without the key.
+//!
+//! Claims must round-trip.
 
 #![no_main]
 

@@ -1,4 +1,7 @@
 //! Fuzzes single peer messages in both encodings, and their validation before they reach Raft.
+//!
+//! Both encodings must round-trip, and validation must terminate. A response must fit only its append, and its conflict
+//! hint must be bounded.
 
 #![no_main]
 

@@ -29,6 +29,8 @@
 //! nodes.
 //!
 //! Each run has its own process (`batch.rs`), because leftover process state would affect the next run.
+//!
+//! The simulated database has no immutable files, so an interrupted snapshot transfer starts over here.
 
 mod batch;
 mod clients;

@@ -3,6 +3,20 @@
 //! Random faults end, so a cluster that waits for a faulty node passes every safety check. This phase heals only a
 //! quorum, and gives each other node a fault that lasts until the verdict. The idea is that of the liveness mode of
 //! `TigerBeetle`'s simulator.
+//!
+//! The quorum is a minimal one of every active configuration, among the voters that may vote. The other nodes, learners
+//! included, get the states in `faults.rs`. The seed also decides on leader priorities, a standby and a cluster secret.
+//!
+//! Within 30 s, a period of 15 to 70 s must begin in which the leader stays and no request fails. Each member of the
+//! quorum serves puts, watches, linearizable reads, range deletions and revocations. Overdue leases expire, and no
+//! others. History is compacted, and the log stays bounded while more is written than it may hold.
+//!
+//! Then a watch on every running node must get a new event or end within 40 s, unless the node is still catching up or
+//! its apply is slow. Only after that are the other nodes healed, to compare the final states.
+//!
+//! Every third seed has an impatient operator (`operator.rs`). Each node that was added as a voter must vote: during
+//! the phase, unless that would raise the quorum while a voter is faulty, and in any case after it. If such a node does
+//! not vote yet, it gets no permanent fault, because its promotion would change the quorum.
 
 mod checks;
 mod faults;

@@ -5,6 +5,9 @@
 //! rejoins, snapshots and backups. No operator repairs anything. Finally, every node is restarted and read in
 //! full, and the usual checkers compare the result with the clients' history: no acknowledged write may be
 //! lost or changed, on any node or in any backup.
+//!
+//! `IDENTITY` is never hit. With two corrupt nodes, the test runs `kvorum recover` if `kvorum status` recommends it
+//! after a minute.
 
 mod execute;
 mod recover;

@@ -1,4 +1,7 @@
 //! Counts how often deferred commits and thrifty replication have acted, so that a report shows whether they were tested.
+//!
+//! Thrifty replication needs acknowledgements within 4 ms, which a loop device on a disk may never achieve. So
+//! `./test.sh torture` has one run with its disks in memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

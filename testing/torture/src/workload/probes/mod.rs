@@ -6,6 +6,19 @@
 //! checkers verify them too.
 //!
 //! No other fault is active during a probe ([`Fault::is_exclusive`](crate::fault::Fault::is_exclusive)).
+//!
+//! The faults that have their own expectations, which a probe or the checkers verify:
+//!
+//! - `disk-full-all`: nodes keep running or can restart, writes fail with `no_space`, and reads, deletes and compaction
+//!   work.
+//! - `backup-target-all`: every node accepts writes while the archive fails or stalls.
+//! - `one-way-inbound`: the node's watches deliver every event or end, and `/ready` succeeds only while reads do.
+//! - `stop`: after SIGTERM, no request waits on a busy node for its timeout.
+//! - `idle-clients`: writes continue with 600 idle connections per port and a limit of 1,024 files.
+//! - `burst`: with up to 4,000 leases on one connection, every request gets a response, and no lease expires early.
+//! - `replace-certificate`: open connections survive a rotation, and revoked certificates are rejected.
+//! - `wipe-same-id`: no acknowledged write is lost if a wiped node is left with a lagging minority.
+//! - `revoke-permission`, which alone overlaps other faults: the users can neither write nor observe the keys.
 
 mod burst;
 mod cert_rotation;
