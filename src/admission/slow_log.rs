@@ -4,6 +4,9 @@
 //! The service layer times every read and write, on either API. Time spent waiting for a lock or for events
 //! falls between them and does not count. Keys are logged as in the access log, and values never are. A fast
 //! request costs only a few clock reads.
+//!
+//! The duration also excludes password checks and sending the response. A node logs at most ten slow requests and ten
+//! failed ones per ten seconds, and counts all of them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;

@@ -9,6 +9,9 @@
 //!
 //! Neither reads nor client leases depend on Raft's leader lease (`quorum_check.rs`), so expiring it early
 //! risks only an unnecessary election.
+//!
+//! A follower that restarts assumes that its leader's lease has just been renewed, which can delay an election by that
+//! long.
 
 use std::time::Duration;
 

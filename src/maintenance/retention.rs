@@ -15,6 +15,11 @@
 //!
 //! A [`Shortage`] of disk space lowers the limits, because the log alone could otherwise keep `NOSPACE` raised. Only
 //! entries that every member has applied are purged early.
+//!
+//! While less than 1.5 times the reserve is free on the log's disk, both limits in bytes are an eighth as large. If
+//! `NOSPACE` is raised too, they are 1 MiB. Up to the usual limits, the node still keeps the entries that are not
+//! archived, and those that another member needs, however long that has been away. The proportional log is also purged
+//! by `POST /v1/snapshot`, and for a snapshot from a peer that does not fit.
 
 use kvorum_config::Config;
 

@@ -3,6 +3,9 @@
 //! Each member reports its settings and the state of its archiver in its [`Status`]. Only members that
 //! respond are compared, so a node that is down never causes a finding. Findings are only reported: a
 //! rolling reconfiguration passes through mismatches, and must not stop any node.
+//!
+//! Nodes compare every five seconds. Values are normalized first, so `1GiB` equals `1073741824`, and no secret is sent
+//! or shown.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,6 +3,9 @@
 //! A request counts on the node that received it, and not again on the leader. Counting must be nearly free, so each
 //! thread has a tally of its own. The first request of each time slot moves all tallies into the history, as does
 //! a reader. Memory is bounded, because a tally keeps only the [heavy hitters](super::heavy_hitters).
+//!
+//! Each operation of a transaction's `then` counts, even if a comparison fails. Lease renewals and rejected requests do
+//! not count.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

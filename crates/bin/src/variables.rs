@@ -1,6 +1,9 @@
 //! Rejects misspelled `KVORUM_…` variables, which would silently leave an option unset.
 //!
 //! Other unknown names are ignored: Kubernetes, the CLI and operators' scripts use the same prefix.
+//!
+//! A near miss differs in case or in up to two characters, extends the last word, as `KVORUM_HTTP_ADDRESS` does, or
+//! lacks `_FILE`.
 
 use std::ffi::OsString;
 

@@ -2,6 +2,24 @@
 //!
 //! The limits of a container or a systemd unit are those of a control group. See `cgroup-v2.rst` and `cgroup-v1/` in
 //! Linux's `Documentation/admin-guide`.
+//!
+//! Memory is the lowest limit of the group and its ancestors, including `memory.high`. If it is unknown, the sizes for
+//! 2 GiB apply. `kvorum local` first divides it by the number of its nodes, but does not go below those sizes for that
+//! reason. With less than 2 GiB, the Raft log's cache shrinks to 4 MiB, and the number of watchers, their queues and
+//! the log's buffers shrink too.
+//!
+//! With the defaults, a node's worst case in MiB is as follows. `docs/how-to/operations.md` has the totals.
+//!
+//! | Use | With 2 GiB | 4 GiB | 8 GiB | 16 GiB |
+//! | --- | ---: | ---: | ---: | ---: |
+//! | `block_cache_bytes` | 128 | 512 | 1,024 | 2,048 |
+//! | Three write buffers, during a slow flush | 96 | 192 | 384 | 384 |
+//! | A state that a snapshot has replaced, while clients still read it | 160 | 224 | 288 | 288 |
+//! | Requests (`max_inflight_bytes` and five eighths more) | 416 | 416 | 416 | 416 |
+//! | Queues and keys of watchers | 416 | 416 | 416 | 416 |
+//! | The Raft log, and applying one entry | 160 | 160 | 160 | 160 |
+//!
+//! With thousands of unread streams, the queues take up to 5/16 of the memory.
 
 use std::fs;
 use std::path::Path;

@@ -3,6 +3,8 @@
 //! Text is UTF-8, unless a byte order mark says that it is UTF-16. The mark is not part of the text. Malformed text
 //! is an error and is never replaced. Every read of a whole file has a size limit, so the wrong file cannot fill the
 //! memory. Errors give only the reason, and the caller names the file.
+//!
+//! In a PEM bundle made with `cat`, the files may have marks and may lack their last newline.
 
 use std::fs::File;
 use std::io::{self, BufRead, ErrorKind, Read};

@@ -3,6 +3,9 @@
 //! It is one change by joint consensus, so the new voters have every committed entry before they can act alone.
 //! Openraft lets a demoted leader keep leading, so a transfer follows. If the request is interrupted, `joint_consensus.rs`
 //! completes the change, and `leadership/` the transfer.
+//!
+//! Nothing changes unless all named nodes are learners that are reachable, connected to each other, neither low on disk
+//! space nor over `quota_bytes`, and catch up in time.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;

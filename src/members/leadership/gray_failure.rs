@@ -6,6 +6,11 @@
 //!
 //! It gives way only to a successor that does not share the fault, so leadership
 //! cannot flap.
+//!
+//! A full disk causes a transfer only if the voters with space are a quorum, and no other transfer chooses such a node
+//! while a voter with space can take over. The successor is a caught-up voter with intact data that is connected to a
+//! quorum of the others. If there is none, the leader stays, and if none takes over, it campaigns again. A leader gives
+//! way even if an operator has chosen it.
 
 use std::collections::BTreeSet;
 use std::sync::Weak;

@@ -3,6 +3,14 @@
 //! Elections ignore priorities, so they cannot delay a failover. Every transfer pauses writes, so each attempt
 //! doubles the time until the next one to the same node. That includes successful ones: if the node needs another,
 //! it has lost leadership again, perhaps to a fault that shows only while it leads.
+//!
+//! A voter is healthy if all of this holds (`policy.rs`):
+//!
+//! - It is connected to all running voters, in both directions.
+//! - It can vote, its data is intact, and its certificate is valid.
+//! - It has not restarted, and is not short of disk space.
+//! - It has applied what the leader had applied a second earlier.
+//! - Its last log fsync took at most 50 ms, or at most 1.5 times as long as the leader's.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

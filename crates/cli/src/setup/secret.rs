@@ -2,6 +2,9 @@
 //!
 //! A rotation changes the files on the machines, so any copy here may be stale, and no file says which is newer.
 //! Only a running node or a difference between the copies stops `setup`; silence does not (I16).
+//!
+//! The nodes cannot confirm the secret if none responds, they require client certificates, or authentication is
+//! disabled. Unless the directories differ, that is only a warning.
 
 use std::path::Path;
 
