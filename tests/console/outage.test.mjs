@@ -90,8 +90,8 @@ test('page survives its node, which recovers its metrics history from its peers'
 test('login works without a quorum, and every screen shows local data', async () => {
   await cluster.kill(2);
   await cluster.kill(3);
-  // A token that the node does not know. It either rejects it, or needs a quorum to decide.
-  const before = "sessionStorage.getItem('token') ?? sessionStorage.setItem('token', 'unknown.1')";
+  // A token of root's that the node does not know. It either rejects it, or needs a quorum to decide.
+  const before = "sessionStorage.getItem('token') ?? Object.assign(sessionStorage, { token: 'unknown.1', user: 'root' })";
   await withPage(cluster, '#/keys/config/flags', async (page) => {
     await waitForText(page, /Your session has expired|No node can check your login/);
     await logIn(page, ...sample.LOGIN);
