@@ -61,7 +61,7 @@ async fn command_need_not_read_a_large_input() {
     let cli = Cli::new(&cluster);
     let value = "v".repeat(500_000);
     cluster.put(1, "k", &value).await.ok();
-    let mut watch = cli.start(&["watch", "k", "--", "echo", "ran"]);
+    let mut watch = cli.start(&["watch", "k", "--", "sh", "-c", "echo ran"]);
     assert_eq!(watch.line().await, "ran");
     cluster.put(1, "k", &value).await.ok();
     assert_eq!(watch.line().await, "ran");
