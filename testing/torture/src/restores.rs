@@ -3,7 +3,8 @@
 //!
 //! Some restores run during fault injection, the others after it. The restored states go into the history,
 //! where the checkers compare them with the event order. This module itself reports any restore that fails
-//! although the archive claims to cover its target, whatever the reason.
+//! although the archive claims to cover its target. A time that the archive cannot resolve precisely is restored with
+//! `--allow-incomplete`, as the manual says.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -203,7 +204,13 @@ impl Restorer {
             Target::Revision(revision) => ("--to-revision", revision.to_string()),
             Target::Time(time_ms) => ("--at", time_ms.to_string()),
         };
-        let report = match self.run_restore(slot, &self.archive, &[flag, &value]).await {
+        let mut outcome = self.run_restore(slot, &self.archive, &[flag, &value]).await;
+
+        // Faults leave intervals without times. The state at the start of one must still be restorable and exact.
+        if outcome.as_ref().is_err_and(is_untimed) {
+            outcome = self.run_restore(slot, &self.archive, &[flag, &value, "--allow-incomplete"]).await;
+        }
+        let report = match outcome {
             Err(_) if !is_covered(target, windows) => return Ok(None),
             result => result.with_context(failed)?,
         };
@@ -312,6 +319,11 @@ fn is_covered(target: Target, windows: &[Window]) -> bool {
         Target::Revision(revision) => (from.revision..=to.revision).contains(&revision),
         Target::Time(time_ms) => (from.time_ms..=to.time_ms).contains(&time_ms),
     })
+}
+
+/// Returns whether a restore was rejected because the archive cannot place the changes around its target in time.
+fn is_untimed(error: &anyhow::Error) -> bool {
+    error.to_string().contains("the restore would be incomplete: the archive has no times")
 }
 
 /// Builds a command for the binary, with a clean environment.
