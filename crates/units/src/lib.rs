@@ -30,7 +30,24 @@ pub fn duration_with_unit(text: &str) -> Option<Duration> {
 
     // Whatever etcd and etcdctl accept must work too, and humantime rejects a few such forms, like `.5s`.
     let go = || u64::try_from(go_duration_nanos(text)?).ok().map(Duration::from_nanos);
-    humantime::parse_duration(text).ok().or_else(go)
+    sum_terms(text).or_else(go)
+}
+
+/// Adds up terms such as `1h` and `30 min`. Humantime's own sum panics if it overflows by one nanosecond.
+fn sum_terms(text: &str) -> Option<Duration> {
+    let mut sum = Duration::ZERO;
+    let mut rest = text;
+    loop {
+        let (_, from_unit) = rest.split_at(rest.find(char::is_alphabetic)?);
+        let after_unit = from_unit.trim_start_matches(char::is_alphabetic);
+        let term = rest.strip_suffix(after_unit)?;
+        sum = sum.checked_add(humantime::parse_duration(term).ok()?)?;
+
+        if after_unit.trim().is_empty() {
+            return Some(sum);
+        }
+        rest = after_unit;
+    }
 }
 
 /// Rejects a duration with the unit `M`, which may mean minutes or months. Accepts any other text.
@@ -246,6 +263,13 @@ mod tests {
         for text in ["", ".", "s", "-1", "-1s", "5m3", "1.2.3s", "1x", "inf", "99999999999999999999h"] {
             assert!(duration(text, SECOND).unwrap_err().contains(&format!("{text:?}")), "{text}");
         }
+    }
+
+    #[test]
+    fn duration_that_just_overflows_is_rejected() {
+        let longest = format!("{}s 999999999ns ", u64::MAX);
+        assert_eq!(duration_with_unit(&longest), Some(Duration::MAX));
+        assert_eq!(duration_with_unit(&format!("{longest}1ns")), None);
     }
 
     #[test]
