@@ -81,7 +81,8 @@ fn months_as_days(text: &str) -> Option<String> {
 /// # Errors
 /// If `text` is a bare number, is malformed, negative or too large, or has a fraction of a millisecond.
 pub fn explicit_duration(text: &str) -> Result<Duration, String> {
-    if text != "0" && !text.is_empty() && is_bare_number(text) {
+    let number = text.strip_prefix('+').unwrap_or(text);
+    if number != "0" && !number.is_empty() && is_bare_number(number) {
         return Err(format!("{text:?} has no unit; write {text}ms, {text}s, {text}m, {text}h or {text}d"));
     }
     millis(text).map(Duration::from_millis)
@@ -306,7 +307,7 @@ mod tests {
     fn explicit_duration_requires_a_unit_except_for_zero() {
         assert_eq!(explicit_duration("1m30s"), Ok(90 * SECOND));
         assert_eq!(explicit_duration("0"), Ok(Duration::ZERO));
-        for text in ["5000", "1.5"] {
+        for text in ["5000", "1.5", "+5"] {
             assert!(explicit_duration(text).unwrap_err().contains("has no unit"), "{text}");
         }
         assert!(explicit_duration("1500us").unwrap_err().contains("whole number of milliseconds"));
