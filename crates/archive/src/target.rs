@@ -75,9 +75,14 @@ impl Target {
                 }
             };
         };
+        // A password may contain `?`, so the user information can extend into what looks like the query.
+        let may_end_in_query = rest.split_once('?').is_some_and(|(_, query)| query.contains('@'));
         let (rest, query) = rest.split_once('?').map_or((rest, ""), |(rest, _)| (rest, "?***"));
         // A secret key may contain slashes, so the user information can extend beyond the first one.
         let has_user = rest.split('/').next().is_some_and(|host| host.contains([':', '@']));
+        if has_user && may_end_in_query {
+            return format!("{scheme}://***");
+        }
         match rest.rsplit_once('@') {
             Some((_, rest_of_url)) if has_user => format!("{scheme}://***@{rest_of_url}{query}"),
             None if has_user && !query.is_empty() => format!("{scheme}://***"),
@@ -304,6 +309,7 @@ mod tests {
             ("s3://id:hunter2@b/p", "s3://***@b/p"),
             ("s3://id:x/hunter2@b", "s3://***@b"),
             ("s3://id:hunter2?x@b", "s3://***"),
+            ("s3://id:x@hunter2?x@b", "s3://***"),
             ("s3://b/p?secret-access-key=x//hunter2", "s3://b/p?***"),
             ("https://id:hunter2@host/b", "https://***@host/b"),
             ("s3:/id:hunter2@b/p", "***@b/p"),
