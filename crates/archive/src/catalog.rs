@@ -7,7 +7,7 @@ use crate::archive::Archive;
 use crate::chain::resolve_forks;
 use crate::encryption::ContentError;
 use crate::error::ArchiveError;
-use crate::inspection::Finding;
+use crate::finding::Finding;
 use crate::position::{Position, StoredObject};
 use crate::segment::SegmentHeader;
 
