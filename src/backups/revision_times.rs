@@ -7,6 +7,8 @@
 //! Each sample also says until when its state is known to have been current. That tells a quiet cluster from a time in
 //! which this node was down or lagged, or whose samples were thinned.
 
+mod encoding;
+
 use std::collections::VecDeque;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
@@ -18,6 +20,7 @@ pub(crate) use kvorum_archive::{Mark, Sample};
 use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use self::encoding::{Contents, MAGIC, encode, state_of};
 use crate::deadline::millis;
 use crate::store::data_dir::{ClusterId, write_atomically};
 use crate::tasks;
@@ -35,11 +38,6 @@ const MAX_SEGMENT_SAMPLES: usize = 4_096;
 
 /// Name of the file in the data directory.
 const FILE: &str = "revision-times";
-const MAGIC: [u8; 8] = *b"KVMOMENT";
-const HEADER_BYTES: usize = MAGIC.len() + 8;
-const SAMPLE_BYTES: usize = 4 * 8 + 4;
-/// Size of a record in the earlier layout of format 1, which holds a [`Mark`].
-const MARK_BYTES: usize = 2 * 8 + 4;
 /// The file is rewritten once it would hold more samples than this.
 const MAX_SAMPLES_IN_FILE: usize = 2 * MAX_SAMPLES;
 
@@ -186,29 +184,9 @@ impl RevisionTimes {
 impl Samples {
     /// Decodes a file up to its first corrupt or truncated record.
     fn read(file: &[u8]) -> Self {
-        let Some((header, samples)) = file.split_at_checked(HEADER_BYTES) else { return Self::default() };
-        let Some(cluster) = header.strip_prefix(&MAGIC).and_then(number) else { return Self::default() };
-
-        // Both layouts have the same header, so only the checksum of the first record tells them apart.
-        let is_current_layout = samples.get(..SAMPLE_BYTES).and_then(decode).is_some();
-        let record_bytes = if is_current_layout { SAMPLE_BYTES } else { MARK_BYTES };
-
-        let mut entries: VecDeque<Sample> = VecDeque::new();
-        let mut left = samples;
-        while let Some((sample, rest)) = left.split_at_checked(record_bytes)
-            && let Some(sample) = decode(sample)
-            && entries.back().is_none_or(|last| state_of(last) <= state_of(&sample))
-        {
-            // A second record of the same state has a later `current_ms`.
-            if entries.back().is_some_and(|last| state_of(last) == state_of(&sample)) {
-                entries.pop_back();
-            }
-            entries.push_back(sample);
-            left = rest;
-        }
-
-        // Appending after a corrupt record or to the earlier layout would be useless, so rewrite the file.
-        let in_file = (is_current_layout && left.is_empty()).then_some(samples.len() / SAMPLE_BYTES);
+        let Some(Contents { cluster, entries, in_file }) = encoding::read(file) else {
+            return Self::default();
+        };
         Self { cluster: Some(ClusterId(cluster)), entries, unsaved: 0, in_file }
     }
 
@@ -231,11 +209,6 @@ impl Samples {
         self.unsaved = 0;
         (bytes, in_file)
     }
-}
-
-/// Returns what orders the states of a cluster.
-fn state_of(sample: &Sample) -> (i64, u64) {
-    (sample.revision, sample.auth_version)
 }
 
 /// Returns the last sample that the member of `cluster` in the data directory `dir` has saved, if any.
@@ -299,43 +272,12 @@ fn thinned(entries: &VecDeque<Sample>, now_ms: u64) -> VecDeque<Sample> {
     kept
 }
 
-fn encode(out: &mut Vec<u8>, sample: &Sample) {
-    let start = out.len();
-    out.extend_from_slice(&sample.time_ms.to_le_bytes());
-    out.extend_from_slice(&sample.revision.to_le_bytes());
-    out.extend_from_slice(&sample.auth_version.to_le_bytes());
-    out.extend_from_slice(&sample.current_ms.to_le_bytes());
-    debug_assert!(start <= out.len());
-    let sum = crc32c::crc32c(out.get(start..).unwrap_or_default());
-    out.extend_from_slice(&sum.to_le_bytes());
-}
-
-fn decode(record: &[u8]) -> Option<Sample> {
-    let (content, sum) = record.split_last_chunk::<4>()?;
-    if crc32c::crc32c(content).to_le_bytes() != *sum {
-        return None;
-    }
-
-    let ([time, revision, rest @ ..], []) = content.as_chunks::<8>() else { return None };
-    let mark = Mark { time_ms: u64::from_le_bytes(*time), revision: i64::from_le_bytes(*revision) };
-    // A record of the earlier layout ends here.
-    let [auth_version, current] = rest else { return Some(mark.into()) };
-    Some(Sample {
-        auth_version: u64::from_le_bytes(*auth_version),
-        current_ms: u64::from_le_bytes(*current),
-        ..mark.into()
-    })
-}
-
-fn number(bytes: &[u8]) -> Option<u64> {
-    bytes.try_into().ok().map(u64::from_le_bytes)
-}
-
 #[cfg(test)]
 mod tests {
     use kvorum_test_support::assert_encoding;
     use tempfile::TempDir;
 
+    use super::encoding::{HEADER_BYTES, SAMPLE_BYTES};
     use super::*;
     use crate::store::data_dir::FORMAT;
 
