@@ -2,14 +2,14 @@
 //!
 //! A user's permissions are checked against a slow, simple reference implementation.
 //!
-//! The store must round-trip.
+//! The store must round-trip, and so must a logout, which leaves its hash unchanged.
 
 #![no_main]
 
 use std::convert::Infallible;
 
 use bytes::Bytes;
-use kvorum_core::auth::{AuthChange, AuthStore, Principal, ROOT, Request, User};
+use kvorum_core::auth::{AuthChange, AuthStore, Principal, Proof, ROOT, Request, TokenId, User};
 use kvorum_core::codec::Reader;
 use kvorum_core::keyspace::KeyRange;
 use libfuzzer_sys::fuzz_target;
@@ -34,7 +34,19 @@ fuzz_target!(|data: &[u8]| {
         let has_root = || rules.user(ROOT).is_ok_and(|root| root.roles.contains(ROOT));
         assert!(!began_empty || !rules.is_enabled() || has_root(), "{change:?}");
     }
+    check_logout(&rules, TokenId::of(data));
 });
+
+fn check_logout(rules: &AuthStore, token: TokenId) {
+    let Some((name, _)) = rules.users().next() else { return };
+    let Some(changed) = rules.with_ended_token(name, token) else { return };
+    check(&changed);
+
+    let stored = changed.encode().expect("a logout never fails");
+    let again = AuthStore::decode(stored.into()).expect("what was written can be read");
+    assert!(!again.accepts(name, u64::MAX, Proof::Token(token)), "the token stays ended");
+    assert_eq!(again.hash(), rules.hash());
+}
 
 fn check(rules: &AuthStore) {
     let stored = rules.encode().expect("a fuzz input is smaller than the auth store's size limit");
