@@ -29,7 +29,8 @@ install_debian_etcd
 
 # transcribe NAME BASE [VARIABLE=VALUE...]: writes the cluster's transcript to NAME.txt.
 transcribe() {
-    env ETCDCTL="$(etcd_path "$VERSION" etcdctl)" RESTORE_PORT=$(($2 + 20)) "${@:3}" \
+    env ETCDCTL="$(etcd_path "$VERSION" etcdctl)" SNAPSHOT_TOOL="$(snapshot_tool "$VERSION")" \
+        RESTORE_PORT=$(($2 + 20)) "${@:3}" \
         "$ETCD_TESTS/etcdctl.sh" "$(endpoints "$2" 3)" "$WORK/$1.txt" >"$WORK/$1.out" 2>&1
 }
 

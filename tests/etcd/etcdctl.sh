@@ -12,6 +12,7 @@
 # wrong on any server.
 #
 # ETCDCTL is the program to run (default: etcdctl).
+# SNAPSHOT_TOOL inspects and restores snapshot files (default: etcdutl, or ETCDCTL if there is none).
 # RESTORE_ETCD, if set, is an etcd to start from the restored snapshot, on RESTORE_PORT and the next port.
 # LONG=1 adds `check perf`, which takes a minute.
 # TEST_GROUPS lists the functions to run (default: all that don't need TLS).
@@ -28,6 +29,7 @@ source "$ETCD_TESTS/etcdctl_users.sh"
 ENDPOINTS=${1:?usage: etcdctl.sh ENDPOINTS TRANSCRIPT}
 TRANSCRIPT=${2:?usage: etcdctl.sh ENDPOINTS TRANSCRIPT}
 ETCDCTL=${ETCDCTL:-etcdctl}
+SNAPSHOT_TOOL=${SNAPSHOT_TOOL:-$(command -v etcdutl || printf '%s' "$ETCDCTL")}
 DEADLINE=${DEADLINE_SECONDS:-30}
 FIRST_ENDPOINT=${ENDPOINTS%%,*}
 BASE=0
@@ -72,6 +74,9 @@ normalise() {
         s/("(?:Revision|ModRevision|CreateRevision|CompactRevision)" : )(\d+)/$1 . $revision->($2)/ge;
         s/(compacted revision |--rev |compaction )(\d+)/$1 . $revision->($2)/ge;
         s/((?:create|mod)\("[^"]*"\) . ")(\d+)/$1 . $revision->($2)/ge;
+        # Since 3.6, a snapshot status has a version, and counts live keys instead of database records. Keep both, and
+        # give the version its own line for expected-differences.txt.
+        s/"totalKey":(\d+)(.*),"version":("[^"]*")\}$/"liveKeys":$1$2}\nsnapshot version $3/;
         s/("(?:dbSize|dbSizeInUse|totalSize|totalKey|hash)":)(\d+)/$1 . $size->($2)/ge;
         s/("(?:DBSize|Size|TotalSize|Hash)" : )(\d+)/$1 . $size->($2)/ge;
         s/("(?:lease|Lease|ID|memberID|id)":)[1-9]\d*/$1ID/g;
@@ -133,6 +138,14 @@ t() {
     local code=0
     write "$ $(printf '%q ' "$@" | normalise | sed 's/ $//')"
     ctl "$@" >"$WORK/out" 2>"$WORK/err" </dev/null || code=$?
+    record "$code" "$WORK/out" "$WORK/err"
+}
+
+# t_file ARGUMENTS...: like t, but runs SNAPSHOT_TOOL.
+t_file() {
+    local code=0
+    write "$ $(printf '%q ' "$@" | normalise | sed 's/ $//')"
+    "$SNAPSHOT_TOOL" "$@" >"$WORK/out" 2>"$WORK/err" </dev/null || code=$?
     record "$code" "$WORK/out" "$WORK/err"
 }
 
@@ -629,16 +642,16 @@ snapshots() {
     quiet put snap/1 two
     quiet put snap/2 gone
     quiet del snap/2
+    # A snapshot has only what its member has applied, and a linearizable read waits for that.
+    at "$FIRST_ENDPOINT" quiet get snap/1
     at "$FIRST_ENDPOINT" t snapshot save "$file"
-    t snapshot status "$file" -w json
+    t_file snapshot status "$file" -w json
+    [[ $(jq .revision "$WORK/out") == "$((BASE + 4))" ]] || write 'failed: the status lacks the latest revision'
     t snapshot save "$file.none"
-    t snapshot status "$WORK/no-such-file"
+    t_file snapshot status "$WORK/no-such-file"
     # After a restore into a real etcd, every key must be present with its revisions.
     [[ -n ${RESTORE_ETCD-} ]] || return 0
-    # Since 3.6, only etcdutl restores a snapshot. 3.4 has no etcdutl.
-    local tool=${RESTORE_ETCD%/*}/etcdutl
-    [[ -x $tool ]] || tool=$ETCDCTL
-    "$tool" snapshot restore "$file" --data-dir "$WORK/restored" --name r \
+    "$SNAPSHOT_TOOL" snapshot restore "$file" --data-dir "$WORK/restored" --name r \
         --initial-cluster "r=http://127.0.0.1:$((RESTORE_PORT + 1))" \
         --initial-advertise-peer-urls "http://127.0.0.1:$((RESTORE_PORT + 1))" >"$WORK/out" 2>&1 ||
         write 'failed: the restore:' "$(normalise <"$WORK/out")"

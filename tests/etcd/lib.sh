@@ -68,6 +68,12 @@ etcd_path() {
     esac
 }
 
+# snapshot_tool VERSION: prints the path of the program that inspects and restores snapshot files. 3.4 has no etcdutl,
+# and since 3.6, etcdctl prints its help for these commands and exits with 0.
+snapshot_tool() {
+    if [[ $1 == 3.4 ]]; then etcd_path "$1" etcdctl; else etcd_path "$1" etcdutl; fi
+}
+
 # unpack_python PACKAGE==VERSION REQUIREMENT... DIR: extracts the source distribution to DIR/source, and
 # creates a virtual environment with the requirements in DIR/venv.
 unpack_python() {

@@ -155,7 +155,7 @@ for node in 0 1; do
         fail "node $node served a read from an empty store"
     fi
     if etcdctl --endpoints "127.0.0.1:$((BASE + node))" --command-timeout 10s snapshot save "$WORK/early.db" &&
-        [[ $(etcdctl snapshot status "$WORK/early.db" -w json | jq .revision) -le 1 ]]; then
+        [[ $("$TOOL" snapshot status "$WORK/early.db" -w json | jq .revision) -le 1 ]]; then
         fail "node $node served an empty snapshot"
     fi
 done

@@ -41,7 +41,7 @@ ctl "$KVORUM" put live v --lease "$live"
 until_true 'the lease has aged' has_aged
 ctl "$KVORUM" snapshot save "$WORK/kvorum.db"
 
-restore=$(etcd_path "$VERSION" "$([[ $VERSION == 3.4 ]] && echo etcdctl || echo etcdutl)")
+restore=$(snapshot_tool "$VERSION")
 peers=http://127.0.0.1:$((ETCD + 10))
 "$restore" snapshot restore "$WORK/kvorum.db" --name n0 --data-dir "$WORK/etcd-0" \
     --initial-cluster "n0=$peers" --initial-advertise-peer-urls "$peers"
