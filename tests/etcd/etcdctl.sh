@@ -9,7 +9,7 @@
 # section. Compatible servers therefore produce identical transcripts.
 #
 # A failed command does not stop the script: it is recorded in the transcript. A line that starts with `failed:` is
-# wrong on any server.
+# wrong on any server, and so is a usage text.
 #
 # ETCDCTL is the program to run (default: etcdctl).
 # SNAPSHOT_TOOL inspects and restores snapshot files (default: etcdutl, or ETCDCTL if there is none).
@@ -122,13 +122,18 @@ revision() {
     ctl get no-such-key -w json | jq .header.revision
 }
 
+# reject_usage FILE...: records a failure if the output has a usage text. An unknown subcommand prints one and exits
+# with 0, and like an unknown flag, it has the same result on every server. 3.7 and etcdutl spell the heading `Usage:`.
+reject_usage() {
+    if grep -qxE 'USAGE:|Usage:' "$@"; then
+        write 'failed: the output is a usage text, so this release lacks a subcommand or flag'
+    fi
+}
+
 # record CODE STDOUT STDERR: appends a finished command's result to the transcript.
 record() {
-    if grep -q '^NAME:$' "$2"; then
-        write '(help)'
-    else
-        normalise <"$2" >>"$TRANSCRIPT"
-    fi
+    reject_usage "$2" "$3"
+    normalise <"$2" >>"$TRANSCRIPT"
     normalise <"$3" | sed 's/^/! /' >>"$TRANSCRIPT"
     (($1 == 0)) || write "exit $1"
 }
@@ -170,6 +175,7 @@ at() {
 quiet() {
     local output
     output=$(ctl "$@" 2>&1) || write "failed: $* : $(normalise <<<"$output")"
+    reject_usage <<<"$output"
 }
 
 # await MESSAGE COMMAND...: waits for a condition. A timeout is recorded rather than fatal, so that one
@@ -228,6 +234,7 @@ finish() {
     forget "$pid"
     unset "BACKGROUND[$name]"
     write "$ background: $name"
+    reject_usage "$WORK/$name.out" "$WORK/$name.err"
     normalise <"$WORK/$name.out" >>"$TRANSCRIPT"
     normalise <"$WORK/$name.err" | sed 's/^/! /' >>"$TRANSCRIPT"
 }
@@ -581,6 +588,7 @@ clusters() {
     # A learner that never starts does not affect the other members.
     ctl member add late --learner --peer-urls http://127.0.0.1:9 >"$WORK/out" 2>"$WORK/err" || true
     write '$ member add late --learner'
+    reject_usage "$WORK/out" "$WORK/err"
     sed -n 1p "$WORK/out" | normalise >>"$TRANSCRIPT"
     normalise <"$WORK/err" | sed 's/^/! /' >>"$TRANSCRIPT"
     id=$(ctl member list | sed -n '/, true$/s/,.*//p')

@@ -2,11 +2,15 @@
 # The user, role and authentication tests of etcdctl.sh, which sources this file. They run last, because
 # anonymous requests are rejected while authentication is enabled.
 
+has_auth_status() {
+    [[ $("$ETCDCTL" version) != 'etcdctl version: 3.4.'* ]]
+}
+
 # Commands whose result depends on the server version are omitted. The differential test covers them, and
 # documents what changed.
 users() {
     section 'users'
-    t auth status
+    if has_auth_status; then t auth status; fi
     t auth enable
     t user list
     t role list
@@ -93,7 +97,7 @@ authentication() {
     # This grants the missing root role to the root user.
     t auth enable
     t "${root[@]}" auth enable
-    t "${root[@]}" auth status
+    if has_auth_status; then t "${root[@]}" auth status; fi
     t get mine/1
     t put mine/1 two
     # The error for a certificate whose common name matches no user depends on the etcd version.
