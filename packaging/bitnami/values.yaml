@@ -7,7 +7,7 @@
 # - The root password of `auth.rbac` applies only to a new installation. A takeover keeps etcd's users.
 # - Turn off the cron jobs first (`disasterRecovery`, `defrag`). Scaling needs `etcdctl member`.
 
-# Name your copy of Kvorum's `etcd` image. A digest would override the tag.
+# A placeholder: build Kvorum's `etcd` image, and push it to your own registry. A digest would override the tag.
 image: {registry: registry.example.com, repository: kvorum/etcd, tag: 0.2.0, digest: ""}
 # The chart otherwise rejects images that are not Bitnami's.
 global: {security: {allowInsecureImages: true}}

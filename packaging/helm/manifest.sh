@@ -8,7 +8,9 @@ cat <<'HEADER'
 # Generated from the Helm chart by packaging/helm/manifest.sh; do not edit this copy.
 #
 # A three-node cluster with TLS, a cluster secret and authentication, for the `default` namespace of Kubernetes 1.28
-# and later. All pods share one directory from `kvorum setup`, with a wildcard certificate. To deploy:
+# and later. All pods share one directory from `kvorum setup`, with a wildcard certificate.
+#
+# No image is published. Push one to your own registry, replace the placeholder in `image` below, and then deploy:
 #
 #   kvorum setup --nodes pod=kvorum-1.kvorum.default.svc --san '*.kvorum.default.svc,kvorum-client,kvorum-client.default.svc'
 #   kubectl create secret generic kvorum --namespace default --from-file=kvorum-setup/pod
