@@ -60,7 +60,7 @@ impl<'a> Location<'a> {
         Ok(Self::Directory(Path::new(text).to_owned()))
     }
 
-    /// Returns `s3://BUCKET/PREFIX`, or an absolute path.
+    /// Returns `s3://BUCKET/PREFIX` or an absolute path, in a spelling that [`Self::parse`] accepts.
     pub(crate) fn into_canonical(self) -> Result<String, String> {
         match self {
             Self::Bucket(bucket, prefix) => {
@@ -68,7 +68,13 @@ impl<'a> Location<'a> {
             }
             Self::Directory(path) => {
                 let path = std::path::absolute(path).map_err(|error| error.to_string())?;
-                Ok(path.components().collect::<PathBuf>().to_string_lossy().into_owned())
+                let path: PathBuf = path.components().collect();
+                let text = path.to_string_lossy();
+                // Without its `./` or `file://`, a path such as `/mnt/a$b` looks mistyped.
+                if Location::parse(&text).is_err() {
+                    return Ok(Url::from_file_path(&path).expect("the path is absolute").into());
+                }
+                Ok(text.into_owned())
             }
         }
     }

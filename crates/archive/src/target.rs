@@ -36,8 +36,8 @@ impl Target {
         }
     }
 
-    /// Returns the canonical spelling of a location: `s3://BUCKET/PREFIX`, or an absolute path. It does not
-    /// access the location, so symbolic links stay unresolved.
+    /// Returns the canonical spelling of a location: `s3://BUCKET/PREFIX`, or an absolute path, which is a
+    /// `file:` URL if it would look mistyped. It does not access the location, so symbolic links stay unresolved.
     ///
     /// # Errors
     /// [`ArchiveError::Location`] if it names neither a bucket nor a directory, or looks like a mistyped one.
@@ -189,6 +189,19 @@ mod tests {
             [".", "..", "backups", "My Files/b", "a/12:00", "/mnt/a:b/~$", "./s3:/b", "./~/b", "../a:b"]
         {
             assert!(Target::normalize(path).unwrap().starts_with('/'), "{path}");
+        }
+    }
+
+    #[test]
+    fn normalized_location_names_the_same_directory() {
+        let parent = tempfile::tempdir().unwrap();
+        for name in ["a$b", "trailing space ", "plain"] {
+            let directory = parent.path().join(name);
+            std::fs::create_dir(&directory).unwrap();
+
+            let normalized = Target::normalize(&format!("file://{}/", directory.display())).unwrap();
+            assert!(Target::is_target(&normalized), "{normalized}");
+            assert_eq!(Target::normalize(&normalized).unwrap(), normalized);
         }
     }
 

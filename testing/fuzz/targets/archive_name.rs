@@ -76,10 +76,11 @@ fn check_location(text: &str) {
     assert_eq!(is_bucket, text.starts_with("s3:"), "a mistyped bucket is no directory");
 
     let Ok(canonical) = location.into_canonical() else { return };
-    assert!(canonical.starts_with(if is_bucket { "s3://" } else { "/" }), "{canonical}");
+    let again = Location::parse(&canonical).expect("a canonical location is valid");
+    assert_eq!(matches!(again, Location::Bucket(..)), is_bucket, "{canonical}");
 
-    // The canonical form of an explicit path such as `./$X` looks mistyped.
-    if let Ok(again) = Location::parse(&canonical) {
+    // A URL resolves `..`, which a path keeps.
+    if !canonical.contains("..") {
         assert_eq!(again.into_canonical().as_ref(), Ok(&canonical));
     }
 }
