@@ -177,6 +177,7 @@ async fn migration_names_a_command_that_unfreezes_a_cluster_with_a_secret_and_no
     let error = String::from_utf8(cli.output(&migrate, b"").await.stderr).unwrap();
     for text in [summary, error] {
         assert!(text.contains("`kvorum alarm disarm --token-file SECRET`"), "{text}");
+        assert!(text.contains("end the process that renews leases"), "{text}");
     }
     cli.ok(&["alarm", "disarm", "--token-file", file]).await;
     old.put(1, "k-a", "accepted").await.ok();

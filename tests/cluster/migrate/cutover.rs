@@ -200,6 +200,7 @@ async fn cutover_fails_and_stays_frozen_if_a_lease_lacks_keys() {
         assert!(outcome.stderr.contains(expected), "{outcome:?}");
     }
     assert_gives_safe_order(&outcome.stderr);
+    assert_way_back_ends_renewals(&outcome.stderr, "delete the new cluster");
     assert!(outcome.renewals.as_ref().is_some_and(RenewalProcess::is_running), "the operator may go on");
     assert!(migration.is_frozen().await);
 }
@@ -218,6 +219,13 @@ fn assert_gives_safe_order(text: &str) {
     assert!(positions[0].is_some() && positions.is_sorted(), "{positions:?}: {text}");
 }
 
+/// Asserts that the way back in `text`, which begins with `first_step`, goes on to end the renewal process.
+#[track_caller]
+fn assert_way_back_ends_renewals(text: &str, first_step: &str) {
+    let steps = format!("{first_step}, end the process that renews leases with `kill`");
+    assert!(text.contains(&steps), "{text}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cutover_leaves_leases_renewable_and_gives_the_order_in_which_to_switch() {
     let commands = ["lease grant 10m --id 1", "lease grant 20m --id 2", "put lock v --lease 1"];
@@ -227,9 +235,11 @@ async fn cutover_leaves_leases_renewable_and_gives_the_order_in_which_to_switch(
         if options == ["--json"] {
             let summary = outcome.summary();
             assert_gives_safe_order(&format!("{} {}", summary["warning"], summary["next_steps"]));
+            assert_way_back_ends_renewals(summary["rollback"].as_str().unwrap(), "stop the new cluster");
             assert_eq!(summary["longest_ttl_seconds"], 1_200);
         } else {
             assert_gives_safe_order(&outcome.stdout);
+            assert_way_back_ends_renewals(&outcome.stdout, "stop the new cluster");
             assert!(outcome.stdout.contains("more than 1200 s"), "{outcome:?}");
         }
 

@@ -66,6 +66,8 @@ const REPAIR_LEASES: &str = "list each lease's keys with `etcdctl lease timetoli
                              delete them if the lease has expired there";
 /// How to complete a cutover whose last password could not be set.
 const REPAIR_PASSWORD: &str = "set the outdated passwords in the new cluster with `etcdctl user passwd`";
+/// The step of every way back that follows the stop of the new cluster. The process may otherwise last ten more minutes.
+const END_RENEWALS: &str = "end the process that renews leases with `kill` if it is still running";
 const NO_PANIC: &str = "the lock is never held across a panic";
 
 pub(crate) const HELP: &str = help!(
@@ -176,7 +178,7 @@ impl MigrateArgs {
     /// Returns the hint for a cutover that has granted all leases, and lacks only `repair`.
     fn ways_out(&self, repair: &str) -> String {
         let go_on = format!("To go on, {repair}. {STILL_RENEWS} {}", switch_order(&self.to).join(" "));
-        let go_back = "To go back instead, delete the new cluster and";
+        let go_back = format!("To go back instead, delete the new cluster, {END_RENEWALS}, and");
         if self.no_alarms {
             return format!(
                 "keep the writers stopped for now. {go_on} {go_back} let the writers use the old one"

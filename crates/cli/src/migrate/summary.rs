@@ -3,12 +3,12 @@
 use serde::Serialize;
 use serde_json::json;
 
-use super::MigrateArgs;
 use super::auth::AuthReport;
 use super::leases::Lease;
 use super::renewals::Renewals;
 use super::verify::KeyCount;
 use super::write_freeze::DISARM;
+use super::{END_RENEWALS, MigrateArgs};
 use crate::output::{Object, escape, escape_controls, pluralize};
 
 /// Maximum number of deleted keys that the text names.
@@ -157,7 +157,7 @@ fn rollback(args: &MigrateArgs) -> String {
         format!("unfreeze it with {DISARM}")
     };
     format!(
-        "Until a client writes to the new cluster, you can roll back: stop the new cluster, start the old one, \
-         switch the holders of locks back or wait as in step 2, and only then {reopen}."
+        "Until a client writes to the new cluster, you can roll back: stop the new cluster, {END_RENEWALS}, \
+         start the old one, switch the holders of locks back or wait as in step 2, and only then {reopen}."
     )
 }

@@ -12,6 +12,7 @@ use pb::AlarmType;
 use pb::alarm_request::AlarmAction;
 use tonic::Status;
 
+use super::END_RENEWALS;
 use super::endpoint::{MIGRATION, RETRY_TIMEOUT, Side, revision_of};
 use crate::failure::{Exit, Failure};
 use crate::output::Io;
@@ -48,7 +49,9 @@ impl WriteFreeze {
         let response = old.alarms(timeout).await.map_err(|status| old.failure(&status))?;
         if response.alarms.iter().any(|alarm| alarm.member_id == ALARM_MEMBER_ID) {
             let message = "the old cluster was frozen by an earlier run, and rejects writes";
-            let hint = format!("if no client uses the new one yet, unfreeze the old one with {DISARM}");
+            let hint = format!(
+                "if no client uses the new one yet, {END_RENEWALS}, and unfreeze the old one with {DISARM}"
+            );
             return Err(Failure::failed(MIGRATION, message).hint(hint));
         }
 
