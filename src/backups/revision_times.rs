@@ -90,9 +90,15 @@ impl RevisionTimes {
     /// Returns the earliest time, in Unix milliseconds, at which `revision` is known to have existed; `None`
     /// if it predates the first sample or has not been sampled yet.
     pub(crate) fn time_of(&self, revision: i64) -> Option<u64> {
+        self.time_of_state(revision, 0)
+    }
+
+    /// Returns the same for the state that has `revision`, and the users and roles of `auth_version`. Those may have
+    /// changed long after the revision was reached.
+    pub(super) fn time_of_state(&self, revision: i64, auth_version: u64) -> Option<u64> {
         let samples = self.samples.lock();
         samples.entries.front().filter(|first| first.revision <= revision)?;
-        let at = samples.entries.partition_point(|sample| sample.revision < revision);
+        let at = samples.entries.partition_point(|sample| state_of(sample) < (revision, auth_version));
         samples.entries.get(at).map(|sample| sample.time_ms)
     }
 
@@ -313,6 +319,21 @@ mod tests {
         let oldest =
             [0, 6, 10].map(|compacted| revision_times.first_from(compacted).map(|sample| sample.time_ms));
         assert_eq!(oldest, [Some(1_000), Some(3_000), None]);
+    }
+
+    #[test]
+    fn state_is_not_dated_before_its_change_to_users_and_roles() {
+        let (_dir, revision_times) = empty();
+        record(&revision_times, &[(1_000, 5)]);
+        let times = || [2, 4, 6, 8].map(|auth_version| revision_times.time_of_state(5, auth_version));
+        assert_eq!(times(), [Some(1_000), None, None, None]);
+
+        revision_times.record(CLUSTER, Sample { auth_version: 6, ..sample(7_000, 5) });
+        assert_eq!(times(), [Some(1_000), Some(7_000), Some(7_000), None]);
+
+        revision_times.record(CLUSTER, Sample { auth_version: 8, ..sample(9_000, 6) });
+        assert_eq!(times(), [Some(1_000), Some(7_000), Some(7_000), Some(9_000)]);
+        assert_eq!(revision_times.time_of(5), Some(1_000));
     }
 
     #[test]

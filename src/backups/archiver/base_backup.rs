@@ -68,8 +68,9 @@ pub(super) async fn create(
     let result = runtime.spawn_blocking(move || copy(handles)).await;
     let mut backup = result.map_err(|_| ArchiverError::NotLeader)??;
 
-    // The live state keeps advancing during the flush, so use the revision's own time.
-    let recorded_ms = revision_times.time_of(backup.hash_point.revision).unwrap_or(backup.time_ms);
+    // The live state keeps advancing during the flush, so use the copied state's own time.
+    let HashPoint { revision, auth_version, .. } = backup.hash_point;
+    let recorded_ms = revision_times.time_of_state(revision, auth_version).unwrap_or(backup.time_ms);
     backup.time_ms = recorded_ms.max(started_ms).min(backup.time_ms);
     Ok(backup)
 }

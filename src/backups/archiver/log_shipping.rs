@@ -178,13 +178,14 @@ impl Archiver {
                 SegmentData { entries: Vec::new(), end: last }
             };
 
-            // The last segment ends now. An earlier one ends when its revision was reached, if that is known.
+            // The last segment ends now. An earlier one ends when its state was reached, if that is known.
             let is_last = batch.end == last;
+            let HashPoint { revision, auth_version, .. } = batch.end;
             let recorded_ms =
-                if is_last { None } else { self.state.revision_times.time_of(batch.end.revision) };
+                if is_last { None } else { self.state.revision_times.time_of_state(revision, auth_version) };
             let time_ms =
                 clamp_time(begin.time_ms, recorded_ms.map_or(now_ms, |time_ms| time_ms.min(now_ms)));
-            let end = Position { index: batch.end.next_index, revision: batch.end.revision, time_ms };
+            let end = Position { index: batch.end.next_index, revision, time_ms };
             if end <= begin {
                 // Neither the log nor the clock has advanced.
                 return Ok(Some(now_ms));

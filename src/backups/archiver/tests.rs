@@ -264,6 +264,20 @@ fn backlog_keeps_the_times_of_changes_that_take_no_revision() {
 }
 
 #[test]
+fn base_backup_has_the_auth_version_that_dates_it() {
+    let temp = tempfile::tempdir().unwrap();
+    let node = Node::start_single_voter(NOWHERE, |config| config.security.bcrypt_cost = 4);
+    let manual = ManualArchiver::new(&node, temp.path(), &node);
+    let revision = write(&node, "a");
+    node.run(node.anonymous().add_user("ann".to_owned(), Some("ann".to_owned()))).unwrap();
+
+    let handles = manual.archiver.node_handles().unwrap();
+    let base = node.run(base_backup::create(handles, &manual.archiver.state.revision_times)).unwrap();
+    let auth_version = node.replica.state_machine.auth_store().version();
+    assert_eq!((base.hash_point.revision, base.hash_point.auth_version), (revision, auth_version));
+}
+
+#[test]
 fn early_log_purge_starts_new_chain() {
     let (temp, node) = (tempfile::tempdir().unwrap(), single_node());
     let mut manual = ManualArchiver::new(&node, temp.path(), &node);

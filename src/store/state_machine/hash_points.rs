@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use kvorum_core::auth::AuthStore;
 use kvorum_core::error::StorageError;
 use kvorum_mvcc::{Dump, Store};
 use parking_lot::Mutex;
@@ -31,6 +32,8 @@ pub struct HashPoint {
     pub next_index: u64,
     /// The revision at that position.
     pub revision: i64,
+    /// The version of the users and roles at that position, whose changes take no revision.
+    pub auth_version: u64,
     /// The state hash at that position, as shown by `/v1/status`.
     pub state_hash: u64,
 }
@@ -41,20 +44,19 @@ impl HashPoint {
     /// # Errors
     /// [`StorageError`] if the store cannot be read.
     pub fn from_store(store: &Store) -> Result<Self, StorageError> {
-        let revision_and_hash = with_auth_hash(store.state_hash(), load_auth_store(store)?.hash());
-        Ok(Self::after(Applied::load(store)?.log_id, revision_and_hash))
+        Ok(Self::after(Applied::load(store)?.log_id, store.state_hash(), &load_auth_store(store)?))
     }
 
     fn from_dump(dump: &Dump<'_>) -> Result<Self, StorageError> {
         let keys = (dump.revision(), dump.state_hash());
-        Ok(Self::after(
-            applied_state::log_id_at(dump)?,
-            with_auth_hash(keys, auth_store_in_dump(dump)?.hash()),
-        ))
+        Ok(Self::after(applied_state::log_id_at(dump)?, keys, &auth_store_in_dump(dump)?))
     }
 
-    fn after(applied: Option<LogId>, (revision, state_hash): (i64, u64)) -> Self {
-        Self { next_index: applied.map_or(0, |log_id| log_id.index + 1), revision, state_hash }
+    /// Returns the position after the entry `applied`. `keys` has the revision and the hash of the keys.
+    fn after(applied: Option<LogId>, keys: (i64, u64), auth_store: &AuthStore) -> Self {
+        let next_index = applied.map_or(0, |log_id| log_id.index + 1);
+        let (revision, state_hash) = with_auth_hash(keys, auth_store.hash());
+        Self { next_index, revision, auth_version: auth_store.version(), state_hash }
     }
 }
 
@@ -110,10 +112,7 @@ impl StateMachineStore {
 
     /// Accounts for `entries` entries, with `bytes` of proposals, that are about to be applied.
     pub(super) fn record_hash_point(&self, entries: usize, bytes: usize) {
-        let here = || {
-            let revision_and_hash = with_auth_hash(self.mvcc().state_hash(), self.auth_store().hash());
-            HashPoint::after(self.applied_log_id(), revision_and_hash)
-        };
+        let here = || HashPoint::after(self.applied_log_id(), self.mvcc().state_hash(), &self.auth_store());
         self.shared.hash_points.record(entries, bytes, here);
     }
 }
@@ -126,7 +125,8 @@ mod tests {
     fn hash_points_are_spaced_and_bounded() {
         let hash_points = HashPoints::default();
         let record = |index: u64, bytes: usize| {
-            hash_points.record(1, bytes, || HashPoint { next_index: index, revision: 1, state_hash: 0 });
+            let here = HashPoint { next_index: index, revision: 1, auth_version: 0, state_hash: 0 };
+            hash_points.record(1, bytes, || here);
         };
         (1..=100).for_each(|index| record(index, (1 << 20) - 32));
         let points = hash_points.after(0);
