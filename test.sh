@@ -55,7 +55,8 @@
 #     fuzz        each fuzz target for three minutes
 #     soak        30 minutes of load and faults, to find leaks
 #     other-etcds `compare` with a random seed and the releases in OTHER_ETCDS; skipped without those
-#     benchmark   the README's benchmark, beside the last etcd in OTHER_ETCDS; skipped like `other-etcds`
+#     benchmark   the benchmarks of benches/REPORT.md, beside the last etcd in OTHER_ETCDS and any Consul on the PATH;
+#                 skipped like `other-etcds`
 #
 # Each step prints a line when it starts and when it finishes. Its output is shown if it fails or if VERBOSE is set.
 # It times out after STEP_TIMEOUT seconds (default 1200), or three times that for builds and the longest suites.
@@ -637,14 +638,26 @@ other-etcds() {
     etcd_suite --compare --seed "$RANDOM_SEED"
 }
 
+# Prints every table of benches/REPORT.md.
 benchmark() {
-    VERBOSE=1 long_step 'benchmark' run_benchmark
+    local VERBOSE=1 newest=${OTHER_ETCDS-} consul
+    newest=${newest##*:}
+    OTHER_ETCDS=$newest step 'the newest release of etcd' print_other_etcds && [[ -n $newest ]] || return 0
+    consul=$(command -v consul) || true
+
+    long_step 'benchmark: requests' benches/etcd-client/run.py "$BINARY" "$newest/etcd"
+    long_step 'benchmark: five million keys' benchmark_five_million_keys "$newest/etcd"
+    long_step 'benchmark: whole store' benches/whole_store.py "Kvorum=$BINARY" --etcd "$newest"
+    long_step 'benchmark: apply' benches/apply.py "$BINARY" ${consul:+--consul "$consul"}
+    step 'benchmark: failover' \
+        benches/run.sh --binary "$BINARY" --parts failover,handover --keys 10000 --rounds 7 --duration 3 --warmup 1
+    long_step 'benchmark: a store of 8 GB' benches/size.py "$BINARY" 8
 }
 
-run_benchmark() {
-    local last=${OTHER_ETCDS-}
-    last=${last##*:}
-    OTHER_ETCDS=$last print_other_etcds && benches/etcd-client/run.py "$BINARY" "$last/etcd"
+# benchmark_five_million_keys ETCD
+benchmark_five_million_keys() {
+    (($(memory_limit_mib) >= 20000)) || skip_all 'five million keys' 'etcd needs 18 GB of memory for them'
+    benches/etcd-client/run.py "$BINARY" "$1" 3 million
 }
 
 # Prints the version of each release in OTHER_ETCDS, for the test record. Skips its step if there is none.
