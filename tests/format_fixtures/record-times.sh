@@ -42,5 +42,5 @@ record_archive encrypted --key-file archive.key
 
 start_node node 1 "$BINARY" serve --id 1 --data-dir data --http-addr "$ADDR"
 until_true 'the node is ready' http_ok GET "$ADDR/ready"
-record_history data --endpoints "$ADDR"
+record_history data --endpoints "$ADDR" --token-file data/operator-token
 stop_node node 1
