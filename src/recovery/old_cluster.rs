@@ -106,6 +106,7 @@ impl OldCluster {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_test_support::assert_encoding;
     use serde_json::json;
 
     use super::*;
@@ -138,5 +139,27 @@ mod tests {
             let handshake = serde_json::from_value(peer.clone()).unwrap();
             assert_eq!(olds.each_ref().map(|old| old.includes(&handshake, "own:1")), expected, "{peer}");
         }
+    }
+
+    #[test]
+    fn old_cluster_keeps_its_encoding() {
+        let root = tempfile::tempdir().unwrap();
+        let data = DataDir::open(root.path(), 1).unwrap();
+        let id = || "00000000000000ab".to_owned();
+        let olds = [
+            OldCluster::Recovered {
+                cluster_id: id(),
+                members: BTreeMap::from([(2, "kv2:21002".to_owned())]),
+            },
+            OldCluster::Restored { root_id: Some(id()), snapshot: Some("5-00000000000000cd".to_owned()) },
+            OldCluster::Restored { root_id: None, snapshot: None },
+        ];
+
+        let written = olds.map(|old| {
+            old.record(&data).unwrap();
+            assert_eq!(OldCluster::pending(&data).unwrap(), Some(old));
+            fs::read(root.path().join("old-cluster.json")).unwrap()
+        });
+        assert_encoding("old-cluster", 1, written);
     }
 }

@@ -158,6 +158,7 @@ fn database(root: &Path) -> PathBuf {
 mod tests {
     use kvorum_config::ETCD_NODE_DIR;
     use kvorum_etcd_snapshot::{Revision, SnapshotInfo, Writer};
+    use kvorum_test_support::assert_encoding;
 
     use super::*;
     use crate::takeover::import::scan;
@@ -259,5 +260,12 @@ mod tests {
         let file = File::options().write(true).open(database(&root)).unwrap();
         file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
         assert_eq!(hashes_at(&root, &revisions), computed);
+    }
+
+    #[test]
+    fn saved_hashes_keep_their_encoding() {
+        let hashes = KeyHashes::from([(4, None), (5, Some(7))]);
+        let saved = SavedHashes { modified: SystemTime::UNIX_EPOCH, hashes };
+        assert_encoding("etcd-hashes", 1, [serde_json::to_vec(&saved).unwrap()]);
     }
 }

@@ -484,3 +484,15 @@ async fn target_parses_locations_and_lists_clusters() {
         assert!(matches!(error, ArchiveError::Location { .. }), "{location}: {error}");
     }
 }
+
+/// The CLI of one release writes it for the nodes of another.
+#[tokio::test]
+async fn permit_for_a_new_archive_keeps_its_name() {
+    let (dir, target) = in_dir(None);
+    let hour = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3_600;
+
+    let first_hour = hour();
+    target.archive(CLUSTER).permit_new().await.unwrap();
+    let found = names(dir.path());
+    assert!((first_hour..=hour()).any(|hour| found == [format!("new-{CLUSTER}-{hour}")]), "{found:?}");
+}

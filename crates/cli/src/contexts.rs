@@ -171,3 +171,27 @@ impl TokenCheck {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use kvorum_test_support::assert_encoding;
+
+    use super::*;
+
+    #[test]
+    fn saved_logins_keep_their_encoding() {
+        let context = Context {
+            endpoints: vec!["kv1:21001".to_owned()],
+            cacert: Some("/certs/ca.crt".into()),
+            cert: Some("/certs/bob.crt".into()),
+            key: Some("/certs/bob.key".into()),
+            insecure_skip_tls_verify: true,
+            cluster_secret_file: Some("/secret".into()),
+            user: Some("bob".to_owned()),
+            token: Some("token.7".to_owned()),
+        };
+        let clusters = BTreeMap::from([("prod".to_owned(), context)]);
+        let all = Contexts { current: Some("prod".to_owned()), clusters };
+        assert_encoding("saved-logins", 1, [serde_json::to_vec(&all).unwrap()]);
+    }
+}

@@ -1,4 +1,4 @@
-//! Checks peer messages against those that release 0.1.0 exchanges, with which a later release shares a cluster during
+//! Checks peer messages against those that earlier releases exchange, with which a later release shares a cluster during
 //! a rolling upgrade. A failure means that a format has changed: see "Changing storage and wire formats" in
 //! CONTRIBUTING.md.
 
@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum_api::Status;
-use kvorum_core::command::{Command, Outcome, OutcomeResult, Proposal, Write};
+use kvorum_core::auth::AuthError;
+use kvorum_core::command::{Command, Outcome, OutcomeResult, Proposal, Rejection, Write};
 use openraft::EntryPayload;
 use openraft::raft::{
     AppendEntriesRequest, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
@@ -34,6 +35,8 @@ use crate::{Entry, LogId, Member, Membership, SnapshotMeta, StoredMembership, Ty
 
 /// One message per line: its kind, and its bytes in hexadecimal or its JSON.
 const FIXTURE: &str = include_str!("../../../tests/format_fixtures/0.1.0.peer");
+/// The messages that are new in 0.2.0, or have gained fields there.
+const ADDED_IN_0_2: &str = include_str!("../../../tests/format_fixtures/0.2.0.peer");
 
 fn recorded(kind: &str) -> Vec<&'static str> {
     recorded_in(FIXTURE, kind)
@@ -201,13 +204,22 @@ fn forwarded_messages_keep_their_encoding() {
     assert_encoded("forward-response", responses.map(|it| it.encode()));
 }
 
-/// The fixture has every variant of both.
+/// The fixture has every variant of both at feature level 1. The commands of level 2 are in `src/store/tests/encodings.rs`.
 #[test]
 fn commands_and_outcomes_keep_their_encoding() {
     let command = |text| Proposal::from_bytes(from_hex(text)).decode().unwrap().encode().as_bytes().clone();
     assert_encoded("command", recorded("command").into_iter().map(command));
     let outcome = |text| Bytes::from(Outcome::decode(from_hex(text)).unwrap().encode());
     assert_encoded("outcome", recorded("outcome").into_iter().map(outcome));
+}
+
+#[test]
+fn rotation_errors_keep_their_encoding() {
+    let outcomes = [AuthError::OldPasswordExists, AuthError::NoPasswordToKeep].map(|error| {
+        let outcome = Outcome { revision: 9, result: OutcomeResult::Rejected(Rejection::Auth(error)) };
+        hex(&outcome.encode())
+    });
+    assert_eq!(outcomes.to_vec(), recorded_in(ADDED_IN_0_2, "outcome"));
 }
 
 /// Logs and archives keep the commands of the earlier layout of format 1, and states its outcomes.
@@ -237,8 +249,8 @@ fn extends(sent: &Value, recorded: &Value) -> bool {
 }
 
 #[track_caller]
-fn assert_json<M: Serialize + DeserializeOwned>(kind: &str) {
-    for text in recorded(kind) {
+fn assert_json<M: Serialize + DeserializeOwned>(fixture: &'static str, kind: &str) {
+    for text in recorded_in(fixture, kind) {
         let sent = serde_json::to_value(serde_json::from_str::<M>(text).expect(text)).unwrap();
         assert!(extends(&sent, &serde_json::from_str(text).unwrap()), "{text} became {sent}");
     }
@@ -246,10 +258,13 @@ fn assert_json<M: Serialize + DeserializeOwned>(kind: &str) {
 
 #[test]
 fn json_messages_keep_their_fields() {
-    assert_json::<HandshakeRequest>("handshake-request");
-    assert_json::<HandshakeResponse>("handshake-response");
-    assert_json::<JoinRequest>("join-request");
-    assert_json::<ManageRequest>("manage-request");
-    assert_json::<ManageResponse>("manage-response");
-    assert_json::<Status>("status");
+    assert_json::<HandshakeRequest>(FIXTURE, "handshake-request");
+    assert_json::<HandshakeResponse>(FIXTURE, "handshake-response");
+    assert_json::<JoinRequest>(FIXTURE, "join-request");
+    assert_json::<ManageRequest>(FIXTURE, "manage-request");
+    assert_json::<ManageResponse>(FIXTURE, "manage-response");
+    assert_json::<Status>(FIXTURE, "status");
+
+    assert_json::<HandshakeResponse>(ADDED_IN_0_2, "handshake-response");
+    assert_json::<Status>(ADDED_IN_0_2, "status");
 }

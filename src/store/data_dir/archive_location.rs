@@ -93,4 +93,21 @@ mod tests {
         assert!(record.is_recorded(root.path()));
         assert!(!ArchivedTo { url: "/mnt/other".to_owned(), ..record }.is_recorded(root.path()));
     }
+
+    #[test]
+    fn archive_location_keeps_its_encoding() {
+        let root = tempfile::tempdir().unwrap();
+        let data = DataDir::open(root.path(), 1).unwrap();
+        let locations = [
+            ArchiveLocation { url: "s3://backups/prod".to_owned(), key_file: None },
+            ArchiveLocation { url: "/mnt/backups".to_owned(), key_file: Some("/etc/archive.key".to_owned()) },
+        ];
+
+        let written = locations.map(|location| {
+            location.save(&data).unwrap();
+            assert_eq!(ArchiveLocation::load(&data), Some(location));
+            fs::read(root.path().join("archive.json")).unwrap()
+        });
+        assert_encoding("archive-location", 1, written);
+    }
 }

@@ -2,6 +2,7 @@
 //!
 //! The samples are fixed. Add a new field or command to a new sample, which is recorded under its own kind or version.
 
+use kvorum_api::{MIGRATION_LEASE, MIGRATION_LEASE_TTL};
 use kvorum_core::auth::{Permission, PermissionType, Principal, Proof, TokenId};
 use kvorum_core::command::{AddressUpdate, MemberAttributes, MemberChange, QuotaChange, TokenUse};
 use kvorum_mvcc::FORMAT_VERSION;
@@ -251,6 +252,11 @@ async fn extra_grace_keeps_its_encoding() {
 }
 
 #[test]
+fn migration_lease_keeps_its_id_and_ttl() {
+    assert_encoding("migration-lease", 1, [format!("{MIGRATION_LEASE:x} {MIGRATION_LEASE_TTL}")]);
+}
+
+#[test]
 fn data_dir_files_keep_their_encoding() {
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::open(dir.path(), NODE).unwrap();
@@ -290,6 +296,9 @@ fn data_dir_files_keep_their_encoding() {
     };
     marker.save(&data).unwrap();
     assert_file("repair-marker", "repair.json");
+
+    data.record_auth_enabled().unwrap();
+    assert!(dir.path().join("auth-was-enabled").exists());
 
     write_first_wal(dir.path(), 12).unwrap();
     assert_file("first-wal", "first-wal");
