@@ -9,6 +9,9 @@ use crate::auth::{Proof, TokenId};
 use crate::keyspace::{KeyRange, KeyValue, RangeRequest, RangeResult, Record, RevisionBounds, Sort, SortBy};
 use crate::memory_budget::MemoryBudget;
 
+/// The feature level of the last release, to which nothing may be added.
+const CLOSED_LEVEL: u8 = 2;
+
 fn bytes() -> impl Strategy<Value = Bytes> {
     proptest::collection::vec(any::<u8>(), 0..40).prop_map(Bytes::from)
 }
@@ -313,10 +316,13 @@ proptest! {
         // The tag follows the level, the principal and two absent options.
         let level = match proposal.as_bytes()[4..] {
             [8, ..] if has_extra_grace => 2,
-            [12, 13..=255, ..] => 2,
-            [1..=17, ..] => 1,
+            [12, 13 | 14, ..] | [18 | 19, ..] => 2,
+            [9 | 14, 1..=4, ..]
+            | [12, 1..=12, ..]
+            | [15, 1..=8, ..]
+            | [1..=8 | 10 | 11 | 13 | 16 | 17, ..] => 1,
             // A release at a lower level would reject a new kind of write that newer members apply.
-            _ => 2,
+            _ => CLOSED_LEVEL + 1,
         };
         prop_assert_eq!(proposal.feature_level(), level);
     }
@@ -375,6 +381,33 @@ fn command_starts_with_required_feature_level() {
     let newer = Proposal::from_bytes(vec![found, 0, 0, 0, 1].into());
     assert_eq!(newer.decode(), Err(DecodeError::Version { what: "command", found, known }));
     assert_eq!(newer.feature_level(), found);
+}
+
+/// Asks the decoder, because the generators above may lack a new variant.
+#[test]
+fn closed_feature_level_gains_no_tags() {
+    // What precedes a tag after the feature level, and the highest such tag of the closed level.
+    let fields: [(&str, &[u8], u8); 7] = [
+        ("principal", &[], 4),
+        ("condition", &[0, 1], 3),
+        ("write", &[0, 0, 0], 19),
+        ("alarm kind", &[0, 0, 0, 9], 4),
+        ("auth change", &[0, 0, 0, 12], 14),
+        ("quota change", &[0, 0, 0, 14], 4),
+        ("member change", &[0, 0, 0, 15], 8),
+    ];
+    let has_open_level = FEATURE_LEVEL > CLOSED_LEVEL;
+
+    for (field, before, highest) in fields {
+        for tag in (highest + 1..=u8::MAX).filter(|tag| *tag != SPACE_LIMIT_TAG) {
+            let written = [[CLOSED_LEVEL].as_slice(), before, &[tag]].concat();
+            let decoded = Proposal::from_bytes(written.into()).decode();
+            assert!(
+                has_open_level || decoded == Err(DecodeError::UnknownTag { field, tag }),
+                "{field} {tag} is new, but level {CLOSED_LEVEL} is closed; raise FEATURE_LEVEL, and require that level"
+            );
+        }
+    }
 }
 
 #[test]
