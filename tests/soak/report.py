@@ -1,4 +1,4 @@
-"""Turns a soak test's DIR/samples.csv into soak.svg and summary.md, and judges node 1's growth.
+"""Turns a soak test's DIR/samples.csv into soak.svg and summary.md, and judges the growth of node 1 and the CLI.
 
 Latency is never judged, and neither is the archive, which grows because its retention is at least a day.
 """
@@ -12,6 +12,9 @@ MIB = 1 << 20
 # Column, label, unit, and the margin by which node 1's peak may grow: a fraction, plus an amount in that unit.
 RESOURCES = [("rss_bytes", "RSS (MiB)", MIB, 0.05, 8), ("fds", "File descriptors", 1, 0.10, 16),
              ("threads", "Threads", 1, 0.10, 8), ("disk_bytes", "Data directory (MiB)", MIB, 0.20, 64)]
+# The same for the long-lived `kvorum watch`. Samples of 0.1.0 lack these columns.
+WATCH = [("watch_rss_bytes", "RSS (MiB), kvorum watch", MIB, 0.05, 2),
+         ("watch_fds", "File descriptors, kvorum watch", 1, 0.10, 16)]
 OTHERS = [("archive_bytes", "Archive (MiB)", MIB), ("write_p99_ms", "Write p99 (ms)", 1),
           ("read_p99_ms", "Read p99 (ms)", 1)]
 
@@ -53,7 +56,7 @@ def plot(rows, path):
 
 
 def report(out):
-    """Writes the plot and the table. Returns whether node 1 stayed within the margins."""
+    """Writes the plot and the table. Returns whether node 1 and the CLI stayed within the margins."""
     rows = list(csv.DictReader((out / "samples.csv").read_text().splitlines()))
     plot(rows, out / "soak.svg")
     end, grown = float(rows[-1]["seconds"]), []
@@ -62,8 +65,8 @@ def report(out):
     bounds = [end / 9, end / 3, end * 2 / 3, end]  # The first ninth is the warm-up.
     thirds = [[row for row in rows if low < float(row["seconds"]) <= high] for low, high in zip(bounds, bounds[1:])]
     lines = ["| Median / peak | First third | Middle third | Last third | Limit |", "| --- |" + " ---: |" * 4]
-    for column, label, unit, *margin in RESOURCES + OTHERS:
-        column, label = (f"node1_{column}", f"{label}, node 1") if margin else (column, label)
+    node = [(f"node1_{column}", f"{label}, node 1", *rest) for column, label, *rest in RESOURCES]
+    for column, label, unit, *margin in node + [it for it in WATCH if it[0] in rows[0]] + OTHERS:
         parts = [[v for v in series(third, column, unit) if not math.isnan(v)] or [math.nan] for third in thirds]
         limit = max(parts[1]) * (1 + margin[0]) + margin[1] if margin and is_judged else None
         if limit is not None and not max(parts[2]) <= limit:

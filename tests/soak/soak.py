@@ -4,6 +4,9 @@ The load resembles kube-apiserver's: compare-and-swap transactions on objects of
 events, with reads, paginated lists, watches, short-lived connections and a compaction every five minutes. The live data
 stays the same size. The leader archives to a directory, with a base backup after each GiB of log or more.
 
+Beside it, commands.py runs and checks the CLI at a low rate: apply, export, undo, a watch with a command, locks and
+elections, expiring keys and top, `status --wait` after each fault, and `backup status` at the end.
+
 One of FAULTS occurs every three minutes. Restarts hide leaks, so node 1 is only paused, and changes its role. The block
 cache has only 32 MiB, so that it fills during the warm-up. In a run of less than 30 minutes, the intervals shrink.
 
@@ -17,6 +20,7 @@ from pathlib import Path
 
 os.environ.update(GRPC_ENABLE_FORK_SUPPORT="0", GRPC_VERBOSITY="NONE", no_proxy="*")
 import grpc
+from commands import Commands
 from report import report
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))
@@ -26,10 +30,10 @@ PROTOS = Path(__file__).resolve().parents[2] / "crates/etcd-proto/proto"
 sys.path += [str(PROTOS / name) for name in ("etcdserverpb", "mvccpb", "authpb", "")]
 pb, rpc = grpc.protos_and_services("rpc.proto")
 
-ALL = b"/registry/"
+ALL, REGISTRY = b"/", b"/registry/"  # ALL includes the keys of commands.py.
 # For each resource: its share of the writes, and its number of objects per write/s. Events expire instead.
 RESOURCES = {"pods": (35, 12), "configmaps": (10, 4), "secrets": (5, 4), "leases": (30, 3), "events": (20, 0)}
-PREFIXES = [ALL + f"{name}/".encode() for name in RESOURCES]
+PREFIXES = [REGISTRY + f"{name}/".encode() for name in RESOURCES]
 FAULTS = ["kill", "term", "pause", "pause", "transfer", "transfer", "wipe"]
 CHANNEL = [("grpc.max_receive_message_length", -1), ("grpc.use_local_subchannel_pool", 1),
            ("grpc.max_reconnect_backoff_ms", 1000), ("grpc.enable_retries", 0)]
@@ -111,7 +115,7 @@ class Slot:
     """Models one object. It gets a new name after each deletion, so that state left behind per key adds up."""
 
     def __init__(self, resource):
-        self.key = ALL + f"{resource}/ns-{random.randrange(20)}/{random.getrandbits(64):x}".encode()
+        self.key = REGISTRY + f"{resource}/ns-{random.randrange(20)}/{random.getrandbits(64):x}".encode()
         self.resource, self.state, self.unknown, self.is_busy = resource, ABSENT, set(), False
 
     def observe(self, found):
@@ -134,6 +138,7 @@ class Soak:
         self.slots = {name: [Slot(name) for _ in range(n * ARGS.rate)] for name, (_, n) in RESOURCES.items()}
         self.latencies, self.history, self.watchers = {"write": [], "read": []}, {}, []
         self.fault, self.lease, self.compact_at = ("", ""), 0, 0
+        self.commands = Commands(ARGS.binary, self.nodes, self.pick, WORK, ARGS.out)
 
     async def every(self, seconds, action):
         """Starts an action on a fixed schedule. Latency counts from when it was due, and includes failures."""
@@ -190,7 +195,7 @@ class Soak:
         self.lease = (await rpc.LeaseStub(self.pick().channel).LeaseGrant(request, timeout=TIMEOUT)).ID
 
     async def read(self):
-        get, count = {"key": random.choice(self.slots["pods"]).key}, {**span(ALL + b"pods/"), "count_only": True}
+        get, count = {"key": random.choice(self.slots["pods"]).key}, {**span(PREFIXES[0]), "count_only": True}
         await self.pick().kv.Range(pb.RangeRequest(**count if random.random() < 0.05 else get), timeout=TIMEOUT)
 
     async def scan(self, node=None, prefix=None):
@@ -230,14 +235,17 @@ class Soak:
                 assert watcher.cache.pop(event.kv.key, ABSENT) == state(event.prev_kv), f"{name} got a wrong prev_kv"
                 if event.type == event.PUT:
                     watcher.cache[event.kv.key] = state(event.kv)
-            self.witness(revision, events[0].kv.key, watcher.cache.get(events[0].kv.key, ABSENT)[1])
+            # Leases can expire together, and the watchers of one resource do not see the keys of the commands.
+            key = next((event.kv.key for event in events if event.kv.key.startswith(REGISTRY)), events[0].kv.key)
+            self.witness(revision, key, watcher.cache.get(key, ABSENT)[1])
         if not response.events and not response.created and response.header.revision > watcher.revision:
             assert watcher.prefix != ALL, f"{name} was notified of progress to {response.header.revision}"
             watcher.revision = response.header.revision
 
     async def churn(self):
         """Opens a connection with three watchers, cancels one, and abandons the others."""
-        requests = [pb.WatchRequest(create_request={**span(ALL + b"secrets/"), "watch_id": id}) for id in (1, 2, 3)]
+        secrets = span(REGISTRY + b"secrets/")
+        requests = [pb.WatchRequest(create_request={**secrets, "watch_id": id}) for id in (1, 2, 3)]
         async with grpc.aio.insecure_channel(self.pick().grpc, CHANNEL) as channel:
             stream = rpc.WatchStub(channel).Watch(iter([*requests, pb.WatchRequest(cancel_request={"watch_id": 1})]))
             await asyncio.sleep(random.uniform(0.1, 3))
@@ -246,6 +254,7 @@ class Soak:
     async def compact(self):
         """Compacts up to the revision of the previous round, like kube-apiserver, but never past a watcher."""
         revision, self.compact_at = self.compact_at, min(watcher.revision for watcher in self.watchers)
+        self.compact_at = min(self.compact_at, self.commands.oldest_needed)
         if revision > 1:
             await self.pick().kv.Compact(pb.CompactionRequest(revision=revision), timeout=TIMEOUT)
             COUNTS["compactions"] += 1
@@ -284,6 +293,7 @@ class Soak:
                         if other is not node and not await other.metric("raft_purged_index"):
                             await until("a snapshot is built", lambda: other.send("/v1/snapshot", {}))
                 node.spawn()
+            await self.commands.await_voters(max(watcher.revision for watcher in self.watchers))
             await self.healthy()
             COUNTS["snapshots installed"] += int(kind == "wipe" and await node.metric("snapshots_installed_total"))
 
@@ -299,6 +309,7 @@ class Soak:
                 process = node.process  # Another thread may be stopping the node.
                 assert not process or process.poll() is None or not node.process, f"node {node.id} exited by itself"
                 row |= await asyncio.to_thread(node.sample)
+            row |= self.commands.sample()
             row |= {"leader": "", "archive_bytes": await asyncio.to_thread(disk_bytes, WORK / "archive")}
             with contextlib.suppress(*HTTP_ERRORS):  # Node 1 may be paused.
                 row["leader"] = int(await asyncio.wait_for(self.nodes[0].metric("raft_leader_id"), 1))
@@ -314,11 +325,16 @@ class Soak:
             return min(max(ends, default=0), *(watcher.revision for watcher in self.watchers)) >= revision
         one, slots = self.nodes[0], [slot for slots in self.slots.values() for slot in slots]
         assert COUNTS["writes"] > ARGS.rate * ARGS.minutes * 30, "fewer than half of the writes succeeded"
+        await self.commands.check_idle_top(len(self.watchers))
         await until("all leases have expired", has_no_leases)
         store, revision = await self.scan(one, ALL), await one.revision()
         for slot in slots:
             slot.observe(store.get(slot.key, ABSENT))
-        assert not (extra := store.keys() - {slot.key for slot in slots}), f"not in the model: {sorted(extra)[:5]}"
+        config = self.commands.expected_values()
+        for key, value in config.items():
+            assert store.get(key, ABSENT)[1] == zlib.crc32(value), f"{key} differs from the last apply or undo"
+        extra = store.keys() - {slot.key for slot in slots} - config.keys()
+        assert not extra, f"not in the model: {sorted(extra)[:5]}"
         assert [await self.scan(node, ALL) for node in self.nodes] == [store] * 3, "the nodes have different keys"
         request = pb.HashKVRequest(revision=revision)
         hashes = {(await rpc.MaintenanceStub(n.channel).HashKV(request, timeout=DEADLINE)).hash for n in self.nodes}
@@ -327,6 +343,8 @@ class Soak:
         for watcher in self.watchers:
             expected = {key: value for key, value in store.items() if key.startswith(watcher.prefix)}
             assert watcher.cache == expected, f"the cache of the watcher of {watcher.prefix} differs from the store"
+        await self.commands.check_backup(revision)
+        self.commands.check_coverage()
         COUNTS["base backups"] = (await one.backup_status())["bases"]
         command = [ARGS.binary, "restore", "--from", WORK / "archive", "--data-dir", self.restored.data]
         CHILDREN.append(restore := subprocess.Popen(command, stdout=subprocess.DEVNULL))
@@ -351,7 +369,8 @@ class Soak:
             await asyncio.gather(self.sample(), self.inject_faults(), self.every(1 / ARGS.rate, self.write),
                                  self.every(5 / ARGS.rate, self.read), self.every(5, self.scan),
                                  self.every(3, self.grant), self.every(0.5, self.churn),
-                                 self.every(300 * self.scale, self.compact))
+                                 self.every(300 * self.scale, self.compact),
+                                 self.commands.run(self.start + ARGS.minutes * 60))
             await self.verify()
             for watch in watches:
                 watch.cancel()
@@ -372,7 +391,11 @@ if __name__ == "__main__":
     print(f"seed {ARGS.seed}, data in {WORK}, results in {ARGS.out}", flush=True)
     try:
         with asyncio.Runner() as runner:  # The nodes' channels need the runner's event loop.
-            runner.run(Soak().run())
+            soak = Soak()
+            try:
+                runner.run(soak.run())
+            finally:
+                print(soak.commands.summary())
     except (KeyboardInterrupt, asyncio.CancelledError):
         status = 130
     except Exception:
