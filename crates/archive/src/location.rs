@@ -64,7 +64,12 @@ impl<'a> Location<'a> {
     pub(crate) fn into_canonical(self) -> Result<String, String> {
         match self {
             Self::Bucket(bucket, prefix) => {
-                Ok(format!("s3://{bucket}/{prefix}").trim_end_matches('/').to_owned())
+                let url = format!("s3://{bucket}/{prefix}");
+                // White space at the end of a prefix is accepted only before a slash.
+                if url.ends_with(char::is_whitespace) {
+                    return Ok(url + "/");
+                }
+                Ok(url.trim_end_matches('/').to_owned())
             }
             Self::Directory(path) => {
                 let path = std::path::absolute(path).map_err(|error| error.to_string())?;

@@ -206,6 +206,15 @@ mod tests {
     }
 
     #[test]
+    fn normalized_bucket_keeps_its_last_slash_only_after_white_space() {
+        for (location, normalized) in
+            [("s3://b/", "s3://b"), ("s3://b/kv/", "s3://b/kv"), ("s3://b/kv /", "s3://b/kv /")]
+        {
+            assert_eq!(Target::normalize(location).unwrap(), normalized);
+        }
+    }
+
+    #[test]
     fn credentials_in_location_are_redacted() {
         for (location, redacted) in [
             ("s3://id:hunter2@b/p", "s3://***@b/p"),
