@@ -247,7 +247,7 @@ make_scratch() {
 # ---- the short suite ----
 
 unit() {
-    TMPDIR=$SCRATCH bare step "unit tests: server (seed $TEST_SEED)" server_tests
+    TMPDIR=$SCRATCH bare long_step "unit tests: server (seed $TEST_SEED)" server_tests
     bare step "unit tests: other libraries (seed $TEST_SEED)" other_tests libraries
 }
 
