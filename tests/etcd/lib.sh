@@ -43,9 +43,9 @@ find_other_etcds() {
         [[ -x $dir/etcd && -x $dir/etcdctl && -x $dir/etcdutl ]] || die "OTHER_ETCDS: $dir lacks etcd, etcdctl or etcdutl"
         release=$("$dir/etcd" --version | sed -En 's/^etcd Version: ([0-9]+\.[0-9]+\.[0-9]+).*/\1/p')
         version=${release%.*}
-        # Kvorum follows the permission checks of 3.6.14, so a comparison with an earlier release of 3.6 can fail.
-        if [[ $version == 3.6 ]] && ((${release##*.} < 14)); then
-            die "OTHER_ETCDS: etcd $release in $dir checks permissions differently; use 3.6.14 or later"
+        # Kvorum follows the permission checks of 3.6.14 and 3.7.1, so a comparison with earlier ones can fail.
+        if [[ $release == 3.7.0 ]] || { [[ $version == 3.6 ]] && ((${release##*.} < 14)); }; then
+            die "OTHER_ETCDS: etcd $release in $dir checks permissions differently; use 3.6.14, 3.7.1 or later"
         fi
         OTHER_ETCD_DIRS[$version]=$(absolute "$dir")
         # Another build of 3.4 or 3.5 replaces the one that is installed here.
