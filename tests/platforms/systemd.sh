@@ -69,8 +69,6 @@ upgrade() {
     sed -i 's/^Version: .*/&.1/' next/DEBIAN/control
     find next -name kvorum.toml -exec sed -i '1i # Changed in this release.' {} +
     dpkg-deb -Znone --build next /lab/next.deb
-    # The first login may have preceded feature level 2, without which a token does not survive a restart.
-    kvorum login kvorum
     for machine in kv{1,2,3}; do
         pid=$(main_pid "$machine")
         runbook operations upgrade "s/kv1/$machine/; s|\./kvorum_.*deb|/lab/next.deb|"
