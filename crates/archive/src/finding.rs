@@ -10,7 +10,7 @@ pub enum Finding {
     BadBase(Position),
     /// The segment is unusable.
     BadSegment(Position),
-    /// The base backup was started because the archive before it is damaged.
+    /// The base backup was started because the archive before it is corrupt.
     Repair(Position),
 }
 
@@ -28,7 +28,7 @@ impl Finding {
     pub fn is_at_or_after(self, base: Position) -> bool {
         match self {
             Self::BadBase(begin) | Self::BadSegment(begin) => begin >= base,
-            // The damage lies before the repair.
+            // The corruption lies before the repair.
             Self::Repair(begin) => begin > base,
         }
     }
