@@ -26,16 +26,15 @@ done
 
 cd "$(dirname "${BASH_SOURCE[0]}")"
 command -v cargo-fuzz >/dev/null || { echo "cargo-fuzz is required: cargo install --locked cargo-fuzz" >&2; exit 1; }
-# The fuzzer's instrumentation is unstable. Without a nightly toolchain, enable it on the default one.
-CARGO=(cargo)
-if rustup toolchain list 2>/dev/null | grep -q '^nightly'; then CARGO+=(+nightly); else export RUSTC_BOOTSTRAP=1; fi
+# The fuzzer's instrumentation is unstable. Enable it on the default toolchain, because a nightly one may be too old.
+export RUSTC_BOOTSTRAP=1
 
 if ((${#TARGETS[@]} == 0)); then
-    listed=$("${CARGO[@]}" fuzz list --fuzz-dir .)
+    listed=$(cargo fuzz list --fuzz-dir .)
     mapfile -t TARGETS <<<"$listed"
-    "${CARGO[@]}" fuzz build --fuzz-dir .
+    cargo fuzz build --fuzz-dir .
 else
-    for target in "${TARGETS[@]}"; do "${CARGO[@]}" fuzz build --fuzz-dir . "$target"; done
+    for target in "${TARGETS[@]}"; do cargo fuzz build --fuzz-dir . "$target"; done
 fi
 
 FAILED=()
@@ -47,6 +46,6 @@ for target in "${TARGETS[@]}"; do
     # Targets with the same input format share a dictionary, named after the first word of the target name.
     [[ ! -f dictionaries/${target%%_*} ]] || options+=(-dict="dictionaries/${target%%_*}")
     echo "---- $target" >&2
-    "${CARGO[@]}" fuzz run --fuzz-dir . "$target" "${corpus_dirs[@]}" -- "${options[@]}" || FAILED+=("$target")
+    cargo fuzz run --fuzz-dir . "$target" "${corpus_dirs[@]}" -- "${options[@]}" || FAILED+=("$target")
 done
 ((${#FAILED[@]} == 0)) || { echo "failed: ${FAILED[*]}" >&2; exit 1; }
